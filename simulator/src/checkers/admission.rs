@@ -1,21 +1,20 @@
-//! docs/internals/protocol/flow-control.md Behaviour of a gateway, checked by the packets that
-//! reach and leave it.
+//! Checks a gateway by watching its packets (see docs/internals/protocol/flow-control.md).
 //!
-//! - It never has more requests in flight than its limit.
-//! - It forwards every retransmission of an operation that it has admitted.
-//! - It forwards every session update and SACK. No run has enough clients to reach the limit for
-//!   these.
-//! - It forwards all packets of a message or none.
-//! - It refuses requests only at its limit, and ignores only those that no node would serve.
-//! - It takes a credit back when new FEEDBACK names its request, and otherwise only at the
-//!   deadline.
+//! A gateway must:
 //!
-//! A gateway cannot open a sealed request. So any field of its header may have been altered on the
-//! way, and may name another cluster, or the session of another client key.
+//! - keep the requests in flight within its limit;
+//! - forward every retransmission of an admitted operation;
+//! - forward every session update and SACK (no run has enough clients to hit their limit);
+//! - forward either all packets of a message or none;
+//! - reject requests only at its limit, and ignore only those that no node would serve;
+//! - release a credit when new FEEDBACK reports its request, and otherwise only at the deadline.
 //!
-//! The checker keeps its own records, which know less than the gateway. An operation counts as
-//! answered as soon as any FEEDBACK of a node names it, whatever number the FEEDBACK has. So the
-//! records never show more requests in flight than the gateway knows of.
+//! A gateway can't open sealed requests, so any header field may have been altered in transit and
+//! refer to another cluster or another client key's session.
+//!
+//! The checker treats an operation as answered once any FEEDBACK from a node mentions it,
+//! regardless of the FEEDBACK's number, so it never counts more requests in flight than the
+//! gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,27 +30,25 @@ use r2p2::{Address, Instant};
 
 use super::violation::{Operation, Result, Violation};
 
-/// Maximum time by which a gateway may be late in forgetting an operation. It forgets only at its
-/// next wake-up.
+/// How late a gateway may be in forgetting an operation, since it only does so when it wakes up.
 const MARGIN: Duration = Duration::from_millis(5);
-/// Outdated records are removed whenever the number of records of admitted operations reaches a
-/// multiple of this.
-const TIDY_EVERY: usize = 4096;
+/// Stale records are pruned whenever the number of admitted operations is a multiple of this.
+const PRUNE_EVERY: usize = 4096;
 
-/// The checker's records of what one gateway process has admitted and refused.
+/// Tracks what one gateway process has admitted and rejected.
 #[derive(Debug, Default)]
 pub struct Admission {
     deadline: Duration,
     remember: Duration,
     passed: BTreeMap<Operation, Passed>,
     by_rpc: BTreeMap<RpcId, Operation>,
-    /// Time at which the first packet of a multi-packet message was refused.
+    /// When the first packet of each multi-packet message was rejected.
     refused: BTreeMap<Operation, Instant>,
-    /// Ids of the clusters that nodes have announced.
+    /// Cluster ids announced by nodes.
     clusters: BTreeSet<u64>,
     /// Addresses from which the gateway always accepts FEEDBACK.
     configured: BTreeSet<Address>,
-    /// Highest count of answered requests seen in FEEDBACK messages, by sender and epoch.
+    /// Highest count of answered requests seen in FEEDBACK, by sender and epoch.
     counts: BTreeMap<(Address, u64), u64>,
 }
 
@@ -62,22 +59,20 @@ struct Passed {
 }
 
 impl Admission {
-    /// Creates the records for a new process, which has admitted nothing.
+    /// Creates a checker for a new gateway process.
     pub fn new(config: &GatewayConfig) -> Self {
-        let configured = config.nodes.clone();
         Self {
             deadline: config.credit_deadline,
             remember: config.remember,
-            configured,
+            configured: config.nodes.clone(),
             ..Self::default()
         }
     }
 
-    /// Checks how a gateway with a limit of `limit` requests in flight reacts to a packet from
-    /// `from`. `said` are the packets that it sent in return.
+    /// Checks the packets that a gateway `sent` in response to `packet`.
     ///
     /// # Errors
-    /// The gateway has broken one of the rules in the module documentation.
+    /// Fails if the gateway broke a rule in the [module documentation](self).
     pub fn check(
         &mut self,
         now: Instant,
@@ -85,7 +80,7 @@ impl Admission {
         from: Address,
         is_node: bool,
         packet: &[u8],
-        said: &[Bytes],
+        sent: &[Bytes],
     ) -> Result {
         let Ok(packet) = Packet::new_checked(packet) else {
             return Ok(());
@@ -93,11 +88,14 @@ impl Admission {
         if packet.kind() == MessageType::Feedback && is_node {
             match Nodes::of(&packet) {
                 Ok(None) => self.answered(packet.payload()),
-                Ok(Some(nodes)) if nodes.cluster != 0 => _ = self.clusters.insert(nodes.cluster),
+                Ok(Some(nodes)) if nodes.cluster != 0 => {
+                    self.clusters.insert(nodes.cluster);
+                }
                 _ => {}
             }
             return Ok(());
         }
+
         let Ok(header) = Header::parse(&packet) else {
             return Ok(());
         };
@@ -108,6 +106,7 @@ impl Admission {
         if header.kind != MessageType::Request || !replicated {
             return Ok(());
         }
+
         let rpc = RpcId {
             client: from,
             rid: header.rid,
@@ -120,51 +119,45 @@ impl Admission {
             Some(opening) => Operation::Opening(from, opening.seq, key),
             None => Operation::Plain(rpc),
         };
-        let kind_of = |packet: &Bytes| {
-            Packet::new_checked(&packet[..])
-                .map(|packet| packet.kind())
-                .ok()
-        };
-        let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
-        let is_update =
-            matches!(operation, Operation::Session(_, 0, _)) && header.first && header.last;
-        let is_too_long = is_update && packet.payload().len() > Sack::LEN_MAX + SEAL_TAG_LEN;
-        let is_for_others = header
+
+        let has_sent = |kind| sent.iter().any(|packet| has_kind(packet, kind));
+        let is_single_packet = header.first && header.last;
+        let is_update = matches!(operation, Operation::Session(_, 0, _)) && is_single_packet;
+        let is_oversized = is_update && packet.payload().len() > Sack::LEN_MAX + SEAL_TAG_LEN;
+        let is_for_other_cluster = header
             .extensions
             .cluster
-            .is_some_and(|named| self.clusters.iter().any(|id| *id != named));
-        if said.is_empty()
-            && (is_too_long || is_for_others || header.extensions.forwarded.is_some())
-        {
-            Ok(())
-        } else if is_update {
-            if says(MessageType::Request) {
-                Ok(())
-            } else {
-                Err(Violation::RequestIgnored { operation })
-            }
-        } else if says(MessageType::Request) {
-            self.passes(now, limit, rpc, operation)
-        } else if says(MessageType::Drop) {
-            self.refuses(
-                now,
-                operation,
-                header.first && header.last || header.wants_ack(),
-            )
-        } else if self.refused.contains_key(&operation) {
-            // A gateway that was paused forgets refusals only after it has read what had arrived.
-            Ok(())
-        } else {
-            Err(Violation::RequestIgnored { operation })
+            .is_some_and(|cluster| self.clusters.iter().any(|id| *id != cluster));
+        let may_ignore =
+            is_oversized || is_for_other_cluster || header.extensions.forwarded.is_some();
+        if sent.is_empty() && may_ignore {
+            return Ok(());
         }
+
+        if is_update {
+            if has_sent(MessageType::Request) {
+                return Ok(());
+            }
+        } else if has_sent(MessageType::Request) {
+            return self.check_admitted(now, limit, rpc, operation);
+        } else if has_sent(MessageType::Drop) {
+            self.check_rejected(now, operation)?;
+            if !is_single_packet && !header.wants_ack() {
+                self.refused.insert(operation, now);
+            }
+            return Ok(());
+        } else if self.refused.contains_key(&operation) {
+            // After a pause, a gateway drains its socket before it forgets earlier rejections.
+            return Ok(());
+        }
+        Err(Violation::RequestIgnored { operation })
     }
 
-    /// Checks a gateway's credits (one for each request in flight) after [`check`](Self::check) of
-    /// a packet from `from`. `before` is the number of requests in flight before that packet.
+    /// Checks a gateway's credits after [`check`](Self::check). `before` is the number of requests
+    /// that were in flight before `packet` arrived.
     ///
     /// # Errors
-    /// The gateway has released a credit without a reason, or has kept one although new FEEDBACK
-    /// names its request.
+    /// Fails if the gateway released a credit without cause, or kept one despite new FEEDBACK.
     pub fn check_credits(
         &mut self,
         now: Instant,
@@ -181,6 +174,7 @@ impl Admission {
                 self.in_flight(now)
             ));
         }
+
         let Ok(packet) = Packet::new_checked(packet) else {
             return Ok(());
         };
@@ -188,39 +182,43 @@ impl Admission {
             return Ok(());
         }
         self.forget_released(packet.payload(), core);
+
         if !self.configured.contains(&from) {
             return Ok(());
         }
         let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else {
             return Ok(());
         };
+
         let items = packet.payload().chunks_exact(Feedback::LEN);
         let known = self.counts.entry((from, answered.epoch)).or_default();
         let new = answered.count.saturating_sub(*known);
         *known += new;
-        // Flipped bits may have made the FEEDBACK unreadable.
+
+        // Bit flips may have made the FEEDBACK unreadable.
         if !items.remainder().is_empty() || !(items.len() as u64..1 << 32).contains(&answered.count)
         {
             return Ok(());
         }
-        let named = items
+
+        let retained = items
             .rev()
             .take(new as usize)
-            .filter_map(|item| Feedback::parse(item).ok());
-        match named
+            .filter_map(|item| Feedback::parse(item).ok())
             .map(|Feedback { rid, client }| RpcId { client, rid })
-            .find(|rpc| core.has_credit(rpc))
-        {
+            .find(|rpc| core.has_credit(rpc));
+        match retained {
             Some(rpc) => miscounted(format!(
-                "keeps the credit of {rpc:?} after the FEEDBACK of {from}"
+                "kept the credit for {rpc:?} after FEEDBACK from {from}"
             )),
             None => Ok(()),
         }
     }
 
-    /// Returns the number of requests in flight at which a gateway may start to refuse this packet.
-    /// For a packet with a client key it is 7/8 of `limit`: one key may hold only seven times as
-    /// many credits as stay free (docs/internals/protocol/keys.md).
+    /// Returns the number of requests in flight at which a gateway may reject `packet`.
+    ///
+    /// With a client key this is 7/8 of `limit`, because one key may hold at most seven times the
+    /// free credits (see docs/internals/protocol/keys.md).
     pub fn limit_for(packet: &[u8], limit: usize) -> usize {
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
         if header.is_ok_and(|header| header.extensions.key.is_some()) {
@@ -230,22 +228,20 @@ impl Admission {
         }
     }
 
-    /// Checks a refusal. `in_flight` and `limit` are those of the gateway itself before it read the
-    /// request; `said` are the packets that it sent in return.
+    /// Checks that a rejection among the `sent` packets was necessary, given the gateway's own
+    /// `in_flight` count and `limit` before it read the request.
     ///
     /// # Errors
-    /// The gateway had room for the request.
-    pub fn needed_to_refuse(in_flight: usize, limit: usize, said: &[Bytes]) -> Result {
-        let is_drop = |packet: &Bytes| {
-            Packet::new_checked(&packet[..]).is_ok_and(|view| view.kind() == MessageType::Drop)
-        };
-        if in_flight < limit && said.iter().any(is_drop) {
+    /// Fails if the gateway had capacity for the request.
+    pub fn needed_to_refuse(in_flight: usize, limit: usize, sent: &[Bytes]) -> Result {
+        let is_drop = |packet: &Bytes| has_kind(packet, MessageType::Drop);
+        if in_flight < limit && sent.iter().any(is_drop) {
             return Err(Violation::RefusedNeedlessly { in_flight, limit });
         }
         Ok(())
     }
 
-    /// Returns the number of requests that are certainly in flight.
+    /// Returns a lower bound on the number of requests in flight.
     pub fn in_flight(&self, now: Instant) -> usize {
         self.passed
             .values()
@@ -253,23 +249,29 @@ impl Admission {
             .count()
     }
 
-    fn passes(&mut self, now: Instant, limit: usize, rpc: RpcId, operation: Operation) -> Result {
-        if self
-            .refused
-            .get(&operation)
-            .is_some_and(|at| now < *at + COPY_AGE_MAX)
+    fn check_admitted(
+        &mut self,
+        now: Instant,
+        limit: usize,
+        rpc: RpcId,
+        operation: Operation,
+    ) -> Result {
+        if let Some(&refused_at) = self.refused.get(&operation)
+            && now < refused_at + COPY_AGE_MAX
         {
             return Err(Violation::MessagePartlyForwarded { operation });
         }
         if !self.is_certainly_new(now, operation) {
             return Ok(());
         }
-        // The RPC id belonged to another operation, which its client does not wait for any longer.
+
+        // If the RPC id is being reused, the client has stopped waiting for the earlier operation.
         if let Some(before) = self.by_rpc.insert(rpc, operation)
             && let Some(passed) = self.passed.get_mut(&before)
         {
             passed.answered = true;
         }
+
         let in_flight = self.in_flight(now);
         if in_flight >= limit {
             return Err(Violation::AdmittedTooMany {
@@ -278,6 +280,7 @@ impl Admission {
                 limit,
             });
         }
+
         self.passed.insert(
             operation,
             Passed {
@@ -285,29 +288,31 @@ impl Admission {
                 answered: false,
             },
         );
-        if self.passed.len().is_multiple_of(TIDY_EVERY) {
-            let remember = self.remember + MARGIN;
-            self.passed.retain(|_, passed| now < passed.at + remember);
-            let passed = &self.passed;
-            self.by_rpc
-                .retain(|_, operation| passed.contains_key(operation));
-            self.refused.retain(|_, at| now < *at + COPY_AGE_MAX);
+        if self.passed.len().is_multiple_of(PRUNE_EVERY) {
+            self.prune(now);
         }
         Ok(())
     }
 
-    fn refuses(&mut self, now: Instant, operation: Operation, is_whole: bool) -> Result {
-        if let Some(passed) = self.passed.get(&operation) {
-            let known = match operation {
-                Operation::Plain(_) => !passed.answered && now < passed.at + self.deadline,
-                Operation::Session(..) | Operation::Opening(..) => now < passed.at + self.remember,
-            };
-            if known {
-                return Err(Violation::AdmittedOperationRefused { operation });
-            }
-        }
-        if !is_whole {
-            self.refused.insert(operation, now);
+    fn prune(&mut self, now: Instant) {
+        let remember = self.remember + MARGIN;
+        self.passed.retain(|_, passed| now < passed.at + remember);
+        self.by_rpc
+            .retain(|_, operation| self.passed.contains_key(operation));
+        self.refused.retain(|_, at| now < *at + COPY_AGE_MAX);
+    }
+
+    fn check_rejected(&self, now: Instant, operation: Operation) -> Result {
+        let Some(passed) = self.passed.get(&operation) else {
+            return Ok(());
+        };
+
+        let is_remembered = match operation {
+            Operation::Plain(_) => !passed.answered && now < passed.at + self.deadline,
+            Operation::Session(..) | Operation::Opening(..) => now < passed.at + self.remember,
+        };
+        if is_remembered {
+            return Err(Violation::AdmittedOperationRefused { operation });
         }
         Ok(())
     }
@@ -336,25 +341,31 @@ impl Admission {
         }
     }
 
-    /// Forgets the answered requests without a session that a FEEDBACK names, so that their next
-    /// copy counts as a new request. A record stays while the gateway holds its credit: the gateway
-    /// has then taken the item for a duplicate, and the credit keeps its earlier deadline.
+    /// Forgets the answered sessionless requests in a FEEDBACK, so that their next copy counts as
+    /// new.
+    ///
+    /// A request is kept if the gateway still holds its credit. In that case the gateway treated
+    /// the item as a duplicate, and the original deadline still applies.
     fn forget_released(&mut self, payload: &[u8], core: &Gateway) {
-        for Feedback { rid, client } in payload
-            .chunks(Feedback::LEN)
-            .filter_map(|item| Feedback::parse(item).ok())
-        {
+        for item in payload.chunks(Feedback::LEN) {
+            let Ok(Feedback { rid, client }) = Feedback::parse(item) else {
+                continue;
+            };
+
             let rpc = RpcId { client, rid };
+            let operation = Operation::Plain(rpc);
             if !core.has_credit(&rpc)
-                && self
-                    .passed
-                    .get(&Operation::Plain(rpc))
-                    .is_some_and(|passed| passed.answered)
+                && let Some(passed) = self.passed.get(&operation)
+                && passed.answered
             {
-                self.passed.remove(&Operation::Plain(rpc));
+                self.passed.remove(&operation);
             }
         }
     }
+}
+
+fn has_kind(packet: &[u8], kind: MessageType) -> bool {
+    Packet::new_checked(packet).is_ok_and(|packet| packet.kind() == kind)
 }
 
 #[cfg(test)]
@@ -422,6 +433,7 @@ mod tests {
             pass(&mut records, at(1), &packets[2]),
             Err(Violation::AdmittedTooMany { .. })
         ));
+
         let feedback = write_feedback(&Feedback {
             rid: 0,
             client: CLIENT,
@@ -432,6 +444,7 @@ mod tests {
             "FEEDBACK from a client is ignored"
         );
         assert_eq!(records.in_flight(at(2)), 2);
+
         assert_eq!(records.check(at(2), 2, NODE, true, &feedback, &[]), Ok(()));
         assert_eq!(pass(&mut records, at(2), &packets[2]), Ok(()));
         assert_eq!(
@@ -491,6 +504,7 @@ mod tests {
                 extensions,
             };
             write_packets(&head, b"write", 1472, &mut |packet| packets.push(packet)).unwrap();
+
             let nodes = [r2p2::wire::NodeAddresses {
                 requests: NODE,
                 group_requests: NODE,
@@ -506,6 +520,7 @@ mod tests {
                 ),
                 Ok(())
             );
+
             assert_eq!(
                 records
                     .check(at(0), 2, CLIENT, false, &packets[0], &[])

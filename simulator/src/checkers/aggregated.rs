@@ -1,58 +1,65 @@
-//! An aggregator reports only what it received under its arm id
-//! (docs/internals/protocol/invariants.md#the-aggregator-only-repeats).
+//! An aggregator reports only what it received under its arm id.
 //!
-//! - For a follower, it reports at most what that member acknowledged under this id, in this term
-//!   and with this epoch. Only the process that the leader has named counts.
-//! - For the leader, it reports at most what the leader says that it has persisted.
-//! - It announces only what a majority of the voters holds, and no index before the first of the
-//!   term.
-//! - No arm id names two armings, even of different processes.
-//! - It states the term and epoch of the arming, and passes on only Appends that have its id.
+//! - For a follower, it reports at most what the process named by the leader acknowledged under
+//!   this arm id, term and epoch.
+//! - For the leader, it reports at most what the leader claims to have persisted.
+//! - It announces only indexes that a majority of voters holds, and none from before the term.
+//! - Arm ids are unique, even across processes.
+//! - It uses the term and epoch it was armed with, and forwards only Appends with its arm id.
 //!
-//! A leader does not arm the aggregator for a joint membership, or for one that may still be
-//! replaced.
-//!
-//! The checker uses only the datagrams that reach and leave an aggregator, and nothing of the
-//! aggregator's own state.
+//! In addition, a leader never arms it for a joint or uncommitted membership. The checker sees only
+//! the aggregator's datagrams, not its state. See
+//! docs/internals/protocol/invariants.md#the-aggregator-only-repeats.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hovercraft_core::message::{Arm, Envelope, Message};
+use hovercraft_core::message::{AggCommit, Arm, Armed, Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
 use super::recent::{HISTORY_MAX, Recent, bound};
 use super::violation::{Result, Violation};
 use crate::flight::message;
 
-/// Checks what aggregators send against the messages that they have received.
+/// Checks what aggregators send against what they have received.
 #[derive(Debug, Default)]
 pub struct Aggregated {
-    /// Requests of leaders to arm (activate) an aggregator, by term, leader and request number.
-    asked: BTreeMap<(Term, MemberId, u64), Arm>,
-    /// Term and request of each arming (activation by a leader), by aggregator number and arm id.
-    armed: BTreeMap<(u16, u64), (Term, Arm)>,
-    /// The highest index that each member has acknowledged, and the highest that it has applied.
+    /// Arm requests, by term, leader and request number.
+    requests: BTreeMap<(Term, MemberId, u64), Arm>,
+    /// Keyed by aggregator number and arm id.
+    armed: BTreeMap<(u16, u64), Arming>,
     /// Keyed by aggregator number, arm id and member.
-    said: BTreeMap<(u16, u64, MemberId), (LogIndex, LogIndex)>,
-    /// For each arm id that any aggregator process has issued: the term and number of the arming
-    /// request.
-    given: Recent<u64, (Term, u64), HISTORY_MAX>,
+    progress: BTreeMap<(u16, u64, MemberId), Progress>,
+    /// The term and request number for which each arm id was issued, by any process.
+    issued: Recent<u64, (Term, u64), HISTORY_MAX>,
+}
+
+#[derive(Debug)]
+struct Arming {
+    term: Term,
+    request: Arm,
+}
+
+/// The highest indexes that a member has reported.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    matched: LogIndex,
+    applied: LogIndex,
 }
 
 impl Aggregated {
-    /// Records that aggregator `number` starts as a new process, and forgets what its previous
-    /// process received.
+    /// Forgets what aggregator `number` has received, because it restarted.
     pub fn started(&mut self, number: u16) {
-        self.armed.retain(|(of, _), _| *of != number);
-        self.said.retain(|(of, ..), _| *of != number);
+        self.armed
+            .retain(|(aggregator, _), _| *aggregator != number);
+        self.progress
+            .retain(|(aggregator, ..), _| *aggregator != number);
     }
 
-    /// Checks a leader's request to arm (activate) the aggregator. `membership` is the latest in
-    /// the leader's log; `committed` says whether the leader knows that it is committed.
+    /// Checks a leader's Arm request against the latest `membership` in its log.
     ///
     /// # Errors
-    /// The membership is joint, is not committed, or has a different epoch than the request.
+    /// Fails if the membership is joint, uncommitted, or from a different epoch than the request.
     pub fn requests_arming(
         &self,
         node: NodeId,
@@ -60,8 +67,7 @@ impl Aggregated {
         membership: &Membership,
         committed: bool,
     ) -> Result {
-        let fits = arm.epoch == membership.epoch && !membership.is_joint() && committed;
-        if fits {
+        if arm.epoch == membership.epoch && !membership.is_joint() && committed {
             Ok(())
         } else {
             Err(Violation::ArmedDuringMembershipChange {
@@ -76,22 +82,29 @@ impl Aggregated {
         let Some((envelope, message)) = message(packet) else {
             return;
         };
-        let from = envelope.from;
+
         match message {
             Message::Arm(arm) => {
-                self.asked.insert((envelope.term, from, arm.request), arm);
-                bound(&mut self.asked);
+                self.requests
+                    .insert((envelope.term, envelope.from, arm.request), arm);
+                bound(&mut self.requests);
             }
             Message::Append(append) if self.is_armed(number, append.arm, envelope.term) => {
-                self.acknowledge(number, append.arm, &envelope, (append.persisted, 0));
+                let progress = Progress {
+                    matched: append.persisted,
+                    applied: 0,
+                };
+                self.acknowledge(number, append.arm, &envelope, progress);
             }
             Message::AppendAck(ack) if self.is_armed(number, ack.arm, envelope.term) => {
-                let fits = self
-                    .armed
-                    .get(&(number, ack.arm))
-                    .is_some_and(|(_, arm)| arm.epoch == ack.epoch);
-                if fits {
-                    self.acknowledge(number, ack.arm, &envelope, (ack.matched, ack.applied));
+                if let Some(arming) = self.armed.get(&(number, ack.arm))
+                    && arming.request.epoch == ack.epoch
+                {
+                    let progress = Progress {
+                        matched: ack.matched,
+                        applied: ack.applied,
+                    };
+                    self.acknowledge(number, ack.arm, &envelope, progress);
                 }
             }
             _ => {}
@@ -101,118 +114,126 @@ impl Aggregated {
     /// Checks a datagram that an aggregator sends.
     ///
     /// # Errors
-    /// The aggregator reports more than it received, or announces what no majority holds.
+    /// Fails if it reports more than it received, or announces an index that no majority holds.
     pub fn sends(&mut self, number: u16, packet: &Bytes) -> Result {
         let Some((envelope, message)) = message(packet) else {
             return Ok(());
         };
-        let invents = |what| Err(Violation::AggregatorInvents { number, what });
+
         match message {
             Message::Append(append) if !self.is_armed(number, append.arm, envelope.term) => {
-                invents("passes on an Append of another arming")
+                Err(Violation::AggregatorInvents {
+                    number,
+                    what: "forwarded an Append with another arm id or term",
+                })
             }
-            Message::Armed(armed) => {
-                let arming = (envelope.term, armed.request);
-                if armed.arm != 0 && *self.given.get_or_insert_with(armed.arm, || arming) != arming
-                {
-                    return Err(Violation::ArmIdReused {
-                        number,
-                        arm: armed.arm,
-                    });
-                }
-                let mut of_term = self.asked.iter().filter(|((term, _, request), _)| {
-                    *term == envelope.term && *request == armed.request
-                });
-                if let Some((_, arm)) = of_term.next_back() {
-                    self.armed
-                        .entry((number, armed.arm))
-                        .or_insert((envelope.term, arm.clone()));
-                    bound(&mut self.armed);
-                }
-                Ok(())
-            }
-            Message::AggCommit(said) => {
-                let Some((term, arm)) = self.armed.get(&(number, said.arm)) else {
-                    return Err(Violation::AggregatorNotArmed {
-                        number,
-                        arm: said.arm,
-                    });
-                };
-                if (envelope.term, said.epoch) != (*term, arm.epoch) {
-                    return invents("states another term or epoch than its arming");
-                }
-                let figures = |id| {
-                    self.said
-                        .get(&(number, said.arm, id))
-                        .copied()
-                        .unwrap_or_default()
-                };
-                if said.members.iter().any(|of| of.applied > figures(of.id).1) {
-                    return invents("overstates what a member has applied");
-                }
-                let told = |id| figures(id).0;
-                for of in &said.members {
-                    if of.matched > told(of.id) {
-                        let member = of.id;
-                        let told = told(of.id);
-                        return Err(Violation::AggregatorOverstatesMember {
-                            number,
-                            member,
-                            said: of.matched,
-                            told,
-                        });
-                    }
-                }
-                let voters = arm.members.iter().filter(|member| member.voter);
-                let mut have: Vec<LogIndex> = voters.map(|member| told(member.id)).collect();
-                have.sort_unstable_by(|a, b| b.cmp(a));
-                let majority = have.get(have.len() / 2).copied().unwrap_or(0);
-                if said.commit > 0 && (said.commit > majority || said.commit < arm.first) {
-                    let commit = said.commit;
-                    let first = arm.first;
-                    return Err(Violation::AggregatorCommitWithoutMajority {
-                        number,
-                        commit,
-                        majority,
-                        first,
-                    });
-                }
-                Ok(())
-            }
+            Message::Armed(armed) => self.check_armed(number, envelope.term, &armed),
+            Message::AggCommit(commit) => self.check_commit(number, envelope.term, &commit),
             _ => Ok(()),
         }
+    }
+
+    fn check_armed(&mut self, number: u16, term: Term, armed: &Armed) -> Result {
+        let origin = (term, armed.request);
+        if armed.arm != 0 && *self.issued.get_or_insert_with(armed.arm, || origin) != origin {
+            return Err(Violation::ArmIdReused {
+                number,
+                arm: armed.arm,
+            });
+        }
+
+        let request = self
+            .requests
+            .iter()
+            .rfind(|((term, _, request), _)| (*term, *request) == origin);
+        if let Some((_, request)) = request {
+            let arming = Arming {
+                term,
+                request: request.clone(),
+            };
+            self.armed.entry((number, armed.arm)).or_insert(arming);
+            bound(&mut self.armed);
+        }
+        Ok(())
+    }
+
+    fn check_commit(&self, number: u16, term: Term, report: &AggCommit) -> Result {
+        let invents = |what| Err(Violation::AggregatorInvents { number, what });
+        let Some(arming) = self.armed.get(&(number, report.arm)) else {
+            return Err(Violation::AggregatorNotArmed {
+                number,
+                arm: report.arm,
+            });
+        };
+        let arm = &arming.request;
+        if term != arming.term || report.epoch != arm.epoch {
+            return invents("used a different term or epoch than it was armed with");
+        }
+
+        let progress = |id| {
+            let key = (number, report.arm, id);
+            self.progress.get(&key).copied().unwrap_or_default()
+        };
+        for member in &report.members {
+            if member.applied > progress(member.id).applied {
+                return invents("overstated a member's applied index");
+            }
+        }
+        for member in &report.members {
+            let acknowledged = progress(member.id).matched;
+            if member.matched > acknowledged {
+                return Err(Violation::AggregatorOverstatesMember {
+                    number,
+                    member: member.id,
+                    said: member.matched,
+                    told: acknowledged,
+                });
+            }
+        }
+
+        let voters = arm.members.iter().filter(|member| member.voter);
+        let mut matched: Vec<LogIndex> = voters.map(|voter| progress(voter.id).matched).collect();
+        matched.sort_unstable_by(|a, b| b.cmp(a));
+        let majority = matched.get(matched.len() / 2).copied().unwrap_or(0);
+        if report.commit > 0 && (report.commit > majority || report.commit < arm.first) {
+            return Err(Violation::AggregatorCommitWithoutMajority {
+                number,
+                commit: report.commit,
+                majority,
+                first: arm.first,
+            });
+        }
+        Ok(())
     }
 
     fn is_armed(&self, number: u16, arm: u64, term: Term) -> bool {
         self.armed
             .get(&(number, arm))
-            .is_some_and(|(of, _)| *of == term)
+            .is_some_and(|arming| arming.term == term)
     }
 
-    fn acknowledge(
-        &mut self,
-        number: u16,
-        arm: u64,
-        envelope: &Envelope,
-        (matched, applied): (LogIndex, LogIndex),
-    ) {
-        let mut members = self
-            .armed
-            .get(&(number, arm))
-            .into_iter()
-            .flat_map(|(_, arm)| &arm.members);
-        if !members.any(|member| (member.id, member.boot_id) == (envelope.from, envelope.boot_id)) {
+    fn acknowledge(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
+        let Some(arming) = self.armed.get(&(number, arm)) else {
+            return;
+        };
+        let mut members = arming.request.members.iter();
+        if !members.any(|member| member.id == envelope.from && member.boot_id == envelope.boot_id) {
             return;
         }
-        let known = self.said.entry((number, arm, envelope.from)).or_default();
-        *known = (matched.max(known.0), applied.max(known.1));
-        bound(&mut self.said);
+
+        let known = self
+            .progress
+            .entry((number, arm, envelope.from))
+            .or_default();
+        known.matched = known.matched.max(progress.matched);
+        known.applied = known.applied.max(progress.applied);
+        bound(&mut self.progress);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::message::{AggCommit, AppendAck, ArmMember, Armed, Figures, Message};
+    use hovercraft_core::message::{AppendAck, ArmMember, Figures};
     use hovercraft_core::{GroupId, Incarnation};
 
     use super::super::samples::{M1, M2, M3, N1, group, with_joining};
@@ -248,7 +269,7 @@ mod tests {
         }
     }
 
-    /// Returns a checker with an armed aggregator. Nodes 1 and 2 vote, node 3 does not.
+    /// Returns a checker whose aggregator is armed with voters 1 and 2 and learner 3.
     fn armed() -> Aggregated {
         let mut checker = Aggregated::default();
         checker.received(0, &datagram(M1, TERM, &Message::Arm(arm())));
@@ -328,6 +349,7 @@ mod tests {
             ..AppendAck::default()
         };
         checker.received(0, &datagram(M2, TERM - 1, &Message::AppendAck(other_term)));
+
         let invents = Violation::AggregatorOverstatesMember {
             number: 0,
             member: M2,
@@ -335,6 +357,7 @@ mod tests {
             told: 0,
         };
         assert_eq!(announces(&mut checker, 0, &[(M2, 11)]), Err(invents));
+
         checker.started(0);
         let unarmed = Violation::AggregatorNotArmed {
             number: 0,
@@ -363,6 +386,7 @@ mod tests {
             Err(learner),
             "one of two voters, and a learner"
         );
+
         ack(&mut checker, M2, 9, |_| {});
         let before = Violation::AggregatorCommitWithoutMajority {
             number: 0,

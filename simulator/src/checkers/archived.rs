@@ -1,8 +1,7 @@
-//! A replay of an archive gives the state that the cluster had at that entry
-//! (docs/internals/protocol/archive.md#archive-and-replay).
+//! Replaying an archive up to an entry reproduces the cluster's state at that entry.
 //!
-//! An archive outlives restores and recoveries, so this record does too. It keeps the entries of
-//! each cluster apart.
+//! Like an archive, this record outlives restores and recoveries, so it's keyed by cluster. See
+//! docs/internals/protocol/archive.md#archive-and-replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -18,7 +17,6 @@ use super::recent::bound;
 use super::violation::{Result, Violation};
 use super::{same_state, self_check};
 
-/// An entry of one cluster.
 type Place = (ClusterId, LogIndex);
 
 /// The state after each entry that any node has executed.
@@ -37,13 +35,13 @@ struct State {
     log_time: Instant,
     time: UnixTime,
     is_clock_set: bool,
-    /// The state hash for each version of the program that has executed the entry.
+    /// The state hash computed by each build version that executed the entry.
     hashes: BTreeMap<u32, u64>,
 }
 
 impl Archived {
-    /// Records an entry that `applier` has just completed. `is_damaged` says that a fault has
-    /// changed its state.
+    /// Records an entry that `applier` has just completed. `is_damaged` means that an injected
+    /// fault has corrupted its state.
     pub(super) fn applied(
         &mut self,
         entry: &Committed,
@@ -55,13 +53,18 @@ impl Archived {
         if self.replaced.contains(&place.0) {
             return;
         }
+
         match entry.entry.kind {
-            EntryKind::Membership => self
-                .memberships
-                .extend(Membership::parse(&entry.body).map(|new| (place, new))),
-            EntryKind::Settings => self
-                .settings
-                .extend(Settings::parse(&entry.body).map(|new| (place, new))),
+            EntryKind::Membership => {
+                if let Some(membership) = Membership::parse(&entry.body) {
+                    self.memberships.insert(place, membership);
+                }
+            }
+            EntryKind::Settings => {
+                if let Some(settings) = Settings::parse(&entry.body) {
+                    self.settings.insert(place, settings);
+                }
+            }
             _ => {}
         }
 
@@ -75,6 +78,7 @@ impl Archived {
             hashes: BTreeMap::new(),
         });
         state.term = state.term.or(term);
+
         if is_damaged {
             self.has_damage = true;
         } else {
@@ -86,13 +90,13 @@ impl Archived {
         bound(&mut self.states);
     }
 
-    /// Ends the record of `cluster`. Its successor executes a few entries before its state names
-    /// its own id, and those are not part of either history.
+    /// Stops recording `cluster`. Its successor executes a few entries under the old id, which
+    /// belong to neither history.
     pub(super) fn replace(&mut self, cluster: ClusterId) {
         self.replaced.insert(cluster);
     }
 
-    /// Returns whether a fault has damaged the state of any replica. It can spread to bases and
+    /// Returns whether a fault has corrupted any replica. The damage can spread to bases and
     /// hashes.
     pub(crate) fn has_damage(&self) -> bool {
         self.has_damage
@@ -103,14 +107,13 @@ impl Archived {
         self.states.get(&(cluster, index)).map(|state| state.time)
     }
 
-    /// Returns whether the cluster had agreed on a time of day when it executed an entry.
+    /// Returns whether the cluster had agreed on a time of day as of this entry.
     pub(crate) fn has_time_of_day(&self, cluster: ClusterId, index: LogIndex) -> bool {
         self.states
             .get(&(cluster, index))
             .is_some_and(|state| state.is_clock_set)
     }
 
-    /// Returns whether the time of day has ever gone back in `cluster`.
     pub(crate) fn has_gone_back(&self, cluster: ClusterId) -> bool {
         !self
             .states
@@ -119,7 +122,6 @@ impl Archived {
             .is_sorted()
     }
 
-    /// Returns whether a program with this `version` has executed an entry.
     pub(crate) fn was_executed_by(
         &self,
         cluster: ClusterId,
@@ -131,7 +133,7 @@ impl Archived {
             .is_some_and(|state| state.hashes.contains_key(&version))
     }
 
-    /// Checks a backup of `cluster` that has the metadata `meta`, and that `applier` has loaded.
+    /// Checks a backup of `cluster` that `applier` has loaded.
     pub(super) fn loaded(
         &self,
         cluster: ClusterId,
@@ -150,29 +152,19 @@ impl Archived {
         compare(index, "cluster", &meta.settings.cluster, Some(&cluster))?;
         compare(index, "term", &meta.term, state.term.as_ref())?;
         compare(index, "log time", &meta.log_time, Some(&state.log_time))?;
-        compare(
-            index,
-            "time of day",
-            &applier.apply_report().clock.at(meta.log_time),
-            Some(&state.time),
-        )?;
-        compare(
-            index,
-            "membership",
-            &meta.membership,
-            latest(&self.memberships, cluster, index),
-        )?;
-        compare(
-            index,
-            "settings",
-            &meta.settings,
-            latest(&self.settings, cluster, index),
-        )?;
 
-        let hash = state
-            .hashes
-            .get(&applier.service().version())
-            .filter(|_| !is_damaged);
+        let time = applier.apply_report().clock.at(meta.log_time);
+        compare(index, "time of day", &time, Some(&state.time))?;
+        let membership = latest(&self.memberships, cluster, index);
+        compare(index, "membership", &meta.membership, membership)?;
+        let settings = latest(&self.settings, cluster, index);
+        compare(index, "settings", &meta.settings, settings)?;
+
+        let hash = if is_damaged {
+            None
+        } else {
+            state.hashes.get(&applier.service().version())
+        };
         compare(index, "state hash", &same_state::hash_of(applier), hash)
     }
 }
@@ -181,7 +173,7 @@ fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<Place> {
     (cluster, 0)..=(cluster, index)
 }
 
-/// Returns the value that is active after the entry `index`, unless it is older than the cluster.
+/// Returns the value in effect after entry `index`, unless it predates the cluster.
 fn latest<T>(changes: &BTreeMap<Place, T>, cluster: ClusterId, index: LogIndex) -> Option<&T> {
     changes
         .range(up_to(cluster, index))
@@ -198,7 +190,7 @@ fn compare<T: PartialEq + Debug>(
     match recorded {
         Some(recorded) if recorded != found => Err(Violation::ArchiveFails {
             what: format!(
-                "a replay to entry {index} has the {name} {found:?} instead of {recorded:?}"
+                "replaying to entry {index} produced {name} {found:?}, expected {recorded:?}"
             ),
         }),
         _ => Ok(()),

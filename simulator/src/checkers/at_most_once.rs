@@ -1,5 +1,6 @@
-//! Each (client, seq) takes effect at most once, and an entry has the same effect on every replica
-//! (docs/internals/protocol/invariants.md#at-most-once).
+//! Each (client, seq) takes effect at most once, and has the same effect on every replica.
+//!
+//! See docs/internals/protocol/invariants.md#at-most-once.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,7 @@ use super::bundled::Place;
 use super::recent::{HISTORY_MAX, Recent, bound};
 use super::violation::{Result, Violation};
 
-/// Checks that each write takes effect at most once, and that an operation has the same effect on
-/// every replica.
+/// Tracks the effect of each operation, and where each write took effect.
 #[derive(Debug, Default)]
 pub struct AtMostOnce {
     effects: BTreeMap<Place, Effect>,
@@ -23,7 +23,7 @@ impl AtMostOnce {
     /// Checks the effect of an entry that a node has executed.
     ///
     /// # Errors
-    /// The write took effect at another index before, or the entry had a different effect on
+    /// Fails if the write already took effect elsewhere in the log, or had a different effect on
     /// another node.
     pub fn applied(
         &mut self,
@@ -48,7 +48,8 @@ impl AtMostOnce {
                 });
             }
         }
-        // Replicas may differ only in which of them runs the query of a read.
+
+        // Replicas may differ only in which of them executes a read.
         let found = if effect == Effect::Queried {
             Effect::ReadElsewhere
         } else {

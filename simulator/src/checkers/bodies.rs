@@ -1,8 +1,8 @@
-//! A node acknowledges an entry only if it has persisted both the entry and the body with the
-//! digest that it names
-//! (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). Two checks cover
-//! that: an entry enters the log only with its body, and a node acknowledges only the persisted
-//! part of its log.
+//! A node acknowledges an entry only after persisting it together with its body.
+//!
+//! This takes two checks: an entry enters the log only with the right body, and a node acknowledges
+//! only the persisted part of its log. See
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, identity};
@@ -11,11 +11,10 @@ use r2p2::DigestKey;
 
 use super::violation::{Result, Violation};
 
-/// Checks that `body`, which a node has stored for `entry`, has the length and digest that the
-/// entry states.
+/// Checks the `body` that a node has stored for `entry`.
 ///
 /// # Errors
-/// The body is not the one that the entry names.
+/// Fails if its length or digest doesn't match the entry.
 pub fn holds(
     key: &DigestKey,
     node: NodeId,
@@ -26,8 +25,9 @@ pub fn holds(
     if !entry.is_request() {
         return Ok(());
     }
+
     let request = &entry.request;
-    let expected = entry.request.body_len as usize;
+    let expected = request.body_len as usize;
     let found = body.len();
     if found != expected {
         return Err(Violation::BodyMissing {
@@ -37,7 +37,8 @@ pub fn holds(
             found,
         });
     }
-    let named = identity(
+
+    let digest = identity(
         key,
         request.client,
         request.number(),
@@ -45,20 +46,18 @@ pub fn holds(
         request.key,
         body,
     );
-    // The number of operations tells a bundle from a single operation with the same bytes.
-    if named.0 ^ u128::from(request.operations() - 1) == request.identity.0 {
+    // The operation count distinguishes a bundle from a single operation with the same bytes.
+    if digest.0 ^ u128::from(request.operations() - 1) == request.identity.0 {
         Ok(())
     } else {
         Err(Violation::BodyWrong { node, index })
     }
 }
 
-/// Checks that a node which has persisted its log up to `persisted` may acknowledge everything up
-/// to `matched`.
+/// Checks a node that acknowledges its log up to `matched`.
 ///
 /// # Errors
-/// `matched` exceeds `persisted`: the node lacks some acknowledged entries, or would lose them in a
-/// crash.
+/// Fails if `matched` exceeds `persisted`, since a crash could lose acknowledged entries.
 pub fn acknowledged(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
     if matched <= persisted {
         Ok(())
@@ -124,6 +123,7 @@ mod tests {
             holds(&DigestKey::default(), N1, 1, &entry, &Bytes::new()),
             Err(missing)
         );
+
         let wrong = Violation::BodyWrong { node: N1, index: 1 };
         assert_eq!(
             holds(

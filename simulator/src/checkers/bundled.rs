@@ -1,9 +1,8 @@
-//! The operations of a bundle are executed like single ones (docs/internals/protocol/bundles.md).
+//! Bundled operations execute like individual ones (see docs/internals/protocol/bundles.md).
 //!
-//! The applier gets each operation that the entry holds, with its own head and body. Each takes one
-//! *number*, which the service sees as its index. This module counts the numbers from the log, so
-//! that the [judge](mod@crate::check) of a run finds the call behind each reply without asking a
-//! node.
+//! The applier receives each operation with its own head and body. Each is assigned a *number*,
+//! which the service sees as its index. This module derives the numbers from the log, so that the
+//! [judge](mod@crate::check) can match replies to service calls without asking a node.
 
 use std::collections::BTreeMap;
 
@@ -16,56 +15,64 @@ use r2p2::wire::Session;
 use super::recent::bound;
 use super::violation::{Result, Violation};
 
-/// Place of an operation in the log: the index of its entry, and its position in that entry.
+/// An operation's log index and its position within that entry.
 pub type Place = (LogIndex, u8);
 
-/// Checks an operation that a node executes against the `record` in its log.
+/// Checks an executed operation against its log `record`.
 ///
 /// # Errors
-/// The record has a different operation at that position, or a different number of operations.
-pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
-    let Committed {
-        index,
-        entry,
-        body,
-        part,
-        ..
-    } = operation;
-    let whole = &record.entry.request;
-    let is_right = match whole
-        .items(&record.body)
-        .map(|mut items| items.nth(part.position.into()))
-    {
-        None => part.position == 0,
-        Some(None) => false,
-        Some(Some(item)) => {
-            let session = whole.session.map(|first| Session {
-                seq: first.seq + u64::from(item.offset),
-                ..first
-            });
-            let own = &entry.request;
-            (own.rid, own.session, &body[..]) == (item.rid, session, &record.body[item.body])
-                && (own.client, own.key) == (whole.client, whole.key)
-                && (own.only_reads, own.operates) == (whole.only_reads, whole.operates)
-                && matches!(whole.bundling, Bundling::Bundle { reads, .. } if entry.read_only == (reads >> part.position & 1 == 1))
-                && matches!(whole.bundling, Bundling::Bundle { refused, .. } if own.is_refused == (refused >> part.position & 1 == 1))
-                && (entry.replier, entry.time) == (record.entry.replier, record.entry.time)
-        }
-    };
-    if is_right && part.is_last == (part.position + 1 == whole.operations()) {
+/// Fails if the record has a different operation at that position, or a different operation count.
+pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
+    let part = operation.part;
+    let is_last = part.position + 1 == record.entry.request.operations();
+    if matches_record(operation, record) && part.is_last == is_last {
         return Ok(());
     }
+
     Err(Violation::OperationAltered {
         node,
-        index: *index,
+        index: operation.index,
         position: part.position,
-        entry: Box::new(*entry),
+        entry: Box::new(operation.entry),
     })
 }
 
-/// Computes the number of each executed operation, which the service sees as its index. An entry
-/// takes one number, but a bundle takes one for each of its operations. Assumes that the cluster
-/// began with an empty log.
+fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
+    let entry = &operation.entry;
+    let position = operation.part.position;
+    let bundle = &record.entry.request;
+    let Some(mut items) = bundle.items(&record.body) else {
+        return position == 0;
+    };
+    let Some(item) = items.nth(position.into()) else {
+        return false;
+    };
+    let Bundling::Bundle { reads, refused, .. } = bundle.bundling else {
+        return false;
+    };
+
+    let session = bundle.session.map(|first| Session {
+        seq: first.seq + u64::from(item.offset),
+        ..first
+    });
+    let request = &entry.request;
+    request.rid == item.rid
+        && request.session == session
+        && operation.body[..] == record.body[item.body]
+        && request.client == bundle.client
+        && request.key == bundle.key
+        && request.only_reads == bundle.only_reads
+        && request.operates == bundle.operates
+        && entry.read_only == (reads >> position & 1 == 1)
+        && request.is_refused == (refused >> position & 1 == 1)
+        && entry.replier == record.entry.replier
+        && entry.time == record.entry.time
+}
+
+/// Assigns each executed operation the number that the service sees as its index.
+///
+/// A bundle uses one number per operation, and any other entry uses one. Assumes that the cluster
+/// started with an empty log.
 #[derive(Debug, Default)]
 pub struct Numbers {
     bundles: BTreeMap<LogIndex, Bundle>,
@@ -75,27 +82,23 @@ pub struct Numbers {
 struct Bundle {
     /// Number of the first operation.
     first: u64,
-    /// Session id and seq of each operation that a node has executed so far.
+    /// Session id and seq of each operation executed so far.
     operations: Vec<(u64, u64)>,
 }
 
 impl Numbers {
     /// Records an operation that a node has executed.
-    pub fn applied(
-        &mut self,
-        Committed {
-            index, entry, part, ..
-        }: &Committed,
-    ) {
-        let Some(session) = entry
-            .request
-            .session
-            .filter(|_| part.position > 0 || !part.is_last)
-        else {
+    pub fn applied(&mut self, operation: &Committed) {
+        let Committed { index, part, .. } = *operation;
+        let Some(session) = operation.entry.request.session else {
             return;
         };
+        if part.position == 0 && part.is_last {
+            return;
+        }
+
         let first = self.last_of(index - 1) + 1;
-        let bundle = self.bundles.entry(*index).or_insert(Bundle {
+        let bundle = self.bundles.entry(index).or_insert(Bundle {
             first,
             operations: Vec::new(),
         });
@@ -107,17 +110,18 @@ impl Numbers {
 
     /// Returns the number of the last operation in the entries up to `index`.
     pub fn last_of(&self, index: LogIndex) -> u64 {
-        let last = self.bundles.range(..=index).next_back();
-        last.map_or(index, |(at, bundle)| {
-            bundle.first + bundle.operations.len() as u64 - 1 + (index - at)
-        })
+        let Some((at, bundle)) = self.bundles.range(..=index).next_back() else {
+            return index;
+        };
+        bundle.first + bundle.operations.len() as u64 - 1 + (index - at)
     }
 
-    /// Returns the number of the operation `name` (session id and seq) in the bundle at `index`.
-    /// `None` if that entry is not a bundle, or lacks the operation.
+    /// Returns the number of the operation `name` (session id and seq), if it's in a bundle at
+    /// `index`.
     pub fn within(&self, index: LogIndex, name: (u64, u64)) -> Option<u64> {
         let bundle = self.bundles.get(&index)?;
-        Some(bundle.first + bundle.operations.iter().position(|other| *other == name)? as u64)
+        let position = bundle.operations.iter().position(|other| *other == name)?;
+        Some(bundle.first + position as u64)
     }
 }
 
@@ -153,6 +157,7 @@ mod tests {
                 part,
             });
         }
+
         assert_eq!(
             [1, 2, 3, 4, 5].map(|index| numbers.last_of(index)),
             [1, 3, 4, 6, 7]

@@ -1,12 +1,12 @@
-//! An entry causes exactly the calls of the service that the log demands, in their order and with
-//! their context (docs/internals/protocol/clusters.md#time-of-day,
-//! docs/internals/protocol/clusters.md#timelines, docs/internals/protocol/services.md#timers to
-//! docs/internals/protocol/services.md#session-updates).
+//! Each entry causes exactly the service calls that the log requires, in order and with the right
+//! context.
 //!
-//! All replicas make the same mistake here, so no comparison of replicas shows it. The checker
-//! keeps its own account of the time of day, the tokens, the next timer and the unacknowledged
-//! messages. It takes the sessions from [`super::session_model`], and follows the first execution
-//! of each entry.
+//! A bug here would affect all replicas alike, so comparing them can't find it. Instead, the
+//! checker models the time of day, tokens, next timer and unacknowledged events, takes the sessions
+//! from [`super::session_model`], and checks the first execution of each entry.
+//!
+//! See docs/internals/protocol/clusters.md#timelines and
+//! docs/internals/protocol/services.md#timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,52 +25,54 @@ use super::session_model::SessionModel;
 use super::violation::{Result, Violation};
 use crate::probe::{Action, Made};
 
-/// Lease duration with which the checker calls `earlier_leases_end`. It lies between the values
-/// that operators give to `timing.lease_wait_s`.
+/// The lease duration passed to `earlier_leases_end`. It lies between the values that simulated
+/// operators use for `timing.lease_wait_s`.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The result of a check. The error is the text of the violated rule.
+/// The error describes the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The first execution of an entry, or of one operation of a bundle.
 pub(crate) struct Execution<'a> {
     pub(crate) operation: &'a Committed,
     pub(crate) effect: Effect,
-    /// Whether an operator has skipped the timers and callbacks of the entry.
+    /// Whether an operator has skipped the entry's timers and callbacks.
     pub(crate) skips_callbacks: bool,
     pub(crate) calls: &'a [Made],
-    /// The applier, in its state after this execution.
+    /// The applier after this execution.
     pub(crate) applier: &'a Applier,
     pub(crate) apply_report: ApplyReport,
 }
 
-/// Checks the service calls that each entry causes. It models the clock, tokens, timers and
-/// messages as of the last entry that any node has executed.
+/// Models the clock, tokens, timers and events as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct Calls {
-    /// Log index and position in the bundle of the last checked operation; `None` before the first
-    /// one.
+    /// The last operation checked.
     executed: Option<Place>,
     clock: AgreedClock,
-    /// Index and log time of the first entry of the current timeline (the part of the log that this
-    /// cluster has written).
+    /// Index and log time of the current timeline's first entry.
     began: Option<(LogIndex, Instant)>,
-    /// The token of the last call that could change the state.
+    /// Token of the last mutating call.
     token: u64,
-    /// The seeds of all such calls.
+    /// Seeds of all mutating calls.
     seeds: BTreeSet<u64>,
-    /// Time and id of the timer that fires next.
+    /// Deadline and id of the next timer.
     timer: Option<(Instant, u64)>,
-    /// Numbers of the last acknowledged and of the last sent message of each open session.
-    messages: BTreeMap<u64, (u64, u64)>,
-    /// Total size of all messages that the service has sent so far, in bytes, including
-    /// `MESSAGE_COST` for each.
-    message_bytes: usize,
+    /// Keyed by the ids of open sessions.
+    events: BTreeMap<u64, EventProgress>,
+    /// Total bytes of all events sent so far, including `MESSAGE_COST` for each.
+    event_bytes: usize,
+}
+
+/// Numbers of a session's last acknowledged and last sent events.
+#[derive(Debug, Default)]
+struct EventProgress {
+    acknowledged: u64,
+    sent: u64,
 }
 
 impl Calls {
-    /// Checks the service calls of `execution`. The session model `sessions` must already have
-    /// processed it.
+    /// Checks the service calls of `execution`, which `sessions` must already have processed.
     pub(crate) fn applied(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Result {
         let Committed { index, part, .. } = *execution.operation;
         let place = (index, part.position);
@@ -78,16 +80,17 @@ impl Calls {
         if self.executed.is_some_and(|executed| place <= executed) || !sessions.is_after(place) {
             return Ok(());
         }
+
         if applier.settings().timeline.begins_at(index) {
             self.began = Some((index, sessions.time()));
         }
-        // The checker knows nothing of the state that a timeline inherits, so it begins behind the
-        // first entry.
+        // The state that a timeline inherits is unknown, so checking starts after the first entry.
         if self.executed.replace(place).is_none() {
-            (self.clock, self.timer) =
-                (execution.apply_report.clock, applier.timers().iter().next());
+            self.clock = execution.apply_report.clock;
+            self.timer = applier.timers().iter().next();
             return Ok(());
         }
+
         let checked = self
             .check_calls(execution, sessions)
             .and_then(|()| self.check_pending(execution, sessions));
@@ -99,7 +102,7 @@ impl Calls {
                 .collect();
             Violation::WrongCalls {
                 index,
-                what: format!("{rule}; the calls are {:.400}", format!("{calls:?}")),
+                what: format!("{rule}; actual calls: {:.400}", format!("{calls:?}")),
             }
         })
     }
@@ -123,75 +126,84 @@ impl Calls {
         let expired = calls.split_off(..before.len()).unwrap_or_default();
         invariant!(
             are_calls(expired, before),
-            "the service first learns of expired sessions: {before:?}"
+            "expired sessions must be reported to the service first: {before:?}"
         );
-        expired
-            .iter()
-            .try_for_each(|made| self.follow(made, execution, sessions))?;
-        while let Some((_, id)) = self.timer.filter(|(at, _)| *at <= now && !skips_callbacks) {
+        for made in expired {
+            self.check_call(made, execution, sessions)?;
+        }
+
+        while !skips_callbacks
+            && let Some((deadline, id)) = self.timer
+            && deadline <= now
+        {
             let fired = calls
                 .split_off_first()
-                .filter(|made| made.call.action == Action::Timer(id));
-            self.follow(
-                fired.ok_or_else(|| format!("timer {id} is due, and fires next"))?,
-                execution,
-                sessions,
-            )?;
+                .filter(|made| made.call.action == Action::Timer(id))
+                .ok_or_else(|| format!("timer {id} is due and must fire next"))?;
+            self.check_call(fired, execution, sessions)?;
         }
 
         if entry.kind == EntryKind::Tick {
-            self.keep_up(&TickEntry::parse(body).unwrap_or_default(), sessions);
+            self.apply_tick(&TickEntry::parse(body).unwrap_or_default(), sessions);
         }
-        // The module `replies` checks the call of a request on every node.
-        let is_request = usize::from(matches!(effect, Effect::Wrote | Effect::Queried));
-        let callbacks = calls.get(is_request..).unwrap_or_default();
+
+        // The request's own call is checked on every node by `replies`.
+        let request_calls = match effect {
+            Effect::Wrote | Effect::Queried => 1,
+            _ => 0,
+        };
+        let callbacks = calls.get(request_calls..).unwrap_or_default();
         invariant!(
             are_calls(callbacks, after),
-            "the entry causes only the callbacks {after:?}"
+            "the entry must cause exactly the callbacks {after:?}"
         );
-        calls
-            .iter()
-            .try_for_each(|made| self.follow(made, execution, sessions))?;
+        for made in calls {
+            self.check_call(made, execution, sessions)?;
+        }
 
         let timer = applier.timers().iter().next();
         invariant!(
             skips_callbacks || timer == self.timer,
-            "only the service changes its timers"
+            "only the service may change its timers"
         );
         invariant!(
             timer.is_none_or(|(at, _)| at > now),
-            "no timer is due after an entry"
+            "no timer may still be due after an entry"
         );
         self.timer = timer;
         Ok(())
     }
 
-    /// Updates the checker's model with the clock correction and the message acknowledgements in a
-    /// tick entry.
-    fn keep_up(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
+    /// Applies a tick entry's clock correction and event acknowledgements to the model.
+    fn apply_tick(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
-            let stands_still = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
-            let floor = if stands_still {
+            let is_monotonic = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
+            let floor = if is_monotonic {
                 self.time_of_day(sessions.time())
             } else {
                 UnixTime::EPOCH
             };
             self.clock = AgreedClock { zero, floor };
         }
-        for update in tick_entry
-            .updates
-            .iter()
-            .filter(|update| sessions.owner(update.client) == Some(update.key))
-        {
-            if let Some((acknowledged, sent)) = self.messages.get_mut(&update.client) {
-                *acknowledged = update.acknowledged.clamp(*acknowledged, *sent);
+
+        for update in &tick_entry.updates {
+            if sessions.owner(update.client) == Some(update.key)
+                && let Some(events) = self.events.get_mut(&update.client)
+            {
+                events.acknowledged = update.acknowledged.clamp(events.acknowledged, events.sent);
             }
         }
     }
 
-    /// Checks the context of a call, and records its timers and messages.
-    fn follow(&mut self, made: &Made, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
+    /// Checks a call's context, and records the timers and events it produced.
+    fn check_call(
+        &mut self,
+        made: &Made,
+        execution: &Execution<'_>,
+        sessions: &SessionModel,
+    ) -> Holds {
         self.check_context(&made.call.context, execution, sessions.time())?;
+
         let caller = match made.call.action {
             Action::Write(_) | Action::Read(_) => execution.operation.entry.request.session,
             _ => None,
@@ -202,34 +214,32 @@ impl Calls {
         let found = made.call.context.client().map(|client| client.0);
         invariant!(
             found == client,
-            "the service sees the client {client:?}, not {found:?}"
+            "the service must see client {client:?}, but saw {found:?}"
         );
+
         if !matches!(made.call.action, Action::Read(_)) {
             self.check_token(made, execution)?;
             self.timer = made.next_timer;
         }
-        for (client, message) in made
-            .done
-            .messages
-            .iter()
-            .filter(|(client, _)| sessions.is_announced(client.0))
-        {
-            self.messages.entry(client.0).or_default().1 += 1;
-            self.message_bytes += message.len() + MESSAGE_COST;
+
+        for (client, event) in &made.done.messages {
+            if sessions.is_announced(client.0) {
+                self.events.entry(client.0).or_default().sent += 1;
+                self.event_bytes += event.len() + MESSAGE_COST;
+            }
         }
         Ok(())
     }
 
-    /// Checks that a call which can change the state has its own token and seed. The calls of a
-    /// parallel service only get theirs inside its partitions, where the swarm's services check
-    /// them.
+    /// Checks that a mutating call has a unique token and seed. A parallel service receives these
+    /// only inside its partitions, where the swarm's services check them.
     fn check_token(&mut self, made: &Made, execution: &Execution<'_>) -> Holds {
         let context = &made.call.context;
         if self.began.is_some() {
             let first_token = execution.applier.settings().timeline.first_token();
             invariant!(
                 context.token() >= first_token,
-                "a call takes a token of the current timeline"
+                "a call's token must be from the current timeline"
             );
         }
         if made.has_partitions {
@@ -239,11 +249,11 @@ impl Calls {
         let last = std::mem::replace(&mut self.token, context.token());
         invariant!(
             context.token() > last,
-            "each call has a higher token than the one before"
+            "tokens must increase with each call"
         );
         invariant!(
             self.seeds.insert(context.seed()),
-            "each call has its own seed"
+            "each call must have a unique seed"
         );
         Ok(())
     }
@@ -262,67 +272,69 @@ impl Calls {
             apply_report,
             ..
         } = *execution;
+
         invariant!(
             context.now() == now,
-            "the service sees the log time of the entry"
+            "the service must see the entry's log time"
         );
         invariant!(
             context.wall_clock() == self.time_of_day(now),
-            "the service sees the agreed time of day"
+            "the service must see the agreed time of day"
         );
-        // The calls of a settings entry see the former settings or the new ones.
-        let Some((first, began)) = self.began.filter(|_| entry.kind != EntryKind::Settings) else {
+
+        // Calls made for a settings entry may see either the old or the new settings.
+        if entry.kind == EntryKind::Settings {
+            return Ok(());
+        }
+        let Some((first, began)) = self.began else {
             return Ok(());
         };
+
         let timeline = applier.settings().timeline;
         invariant!(
             context.version() == applier.settings().service_version(),
-            "the service sees the version in force"
+            "the service must see the active version"
         );
+
         let reported = timeline.first_token() + (index - first) + apply_report.token_surplus;
         invariant!(
             context.token() <= reported || !part.is_last,
-            "the leader learns how far the tokens have come"
+            "the report to the leader must cover all issued tokens"
         );
+
         let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
         let found = context.timeline().earlier_leases_end(LEASE);
         invariant!(
             found == end,
-            "the leases of earlier timelines end at {end:?}, not at {found:?}"
+            "leases from earlier timelines must end at {end:?}, not at {found:?}"
         );
         Ok(())
     }
 
-    /// Compares the checker's model with the number of unacknowledged messages that the applier
-    /// keeps, and with the applier's report to the leader.
-    fn check_pending(
-        &mut self,
-        Execution {
+    /// Compares the model with the applier's retained events and its report to the leader.
+    fn check_pending(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
+        let Execution {
             applier,
             apply_report,
             ..
-        }: &Execution<'_>,
-        sessions: &SessionModel,
-    ) -> Holds {
-        self.messages
+        } = execution;
+
+        self.events
             .retain(|client, _| sessions.owner(*client).is_some());
         let count: u64 = self
-            .messages
+            .events
             .values()
-            .map(|(acknowledged, sent)| sent - acknowledged)
+            .map(|events| events.sent - events.acknowledged)
             .sum();
         let kept = applier.messages().0 as u64;
-        let is_kept = kept == count || kept < count && self.message_bytes > MESSAGE_BYTES_MAX;
+        let may_have_evicted = self.event_bytes > MESSAGE_BYTES_MAX;
         invariant!(
-            is_kept,
-            "the nodes keep the {count} unacknowledged messages, not {kept}"
+            kept == count || (kept < count && may_have_evicted),
+            "the node must retain {count} unacknowledged events, but has {kept}"
         );
-        let due = self
-            .timer
-            .map(|(at, _)| at)
-            .into_iter()
-            .chain(sessions.next_expiry())
-            .min();
+
+        let next_timer = self.timer.map(|(deadline, _)| deadline);
+        let due = next_timer.into_iter().chain(sessions.next_expiry()).min();
         let expected = ApplyReport {
             due: due.unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
@@ -332,20 +344,18 @@ impl Calls {
         };
         invariant!(
             *apply_report == expected,
-            "the leader learns {expected:?}, not {apply_report:?}"
+            "the report to the leader must be {expected:?}, but is {apply_report:?}"
         );
         Ok(())
     }
 
     fn time_of_day(&self, now: Instant) -> UnixTime {
-        self.clock
-            .floor
-            .max(self.clock.zero + Duration::from_nanos(now.as_nanos()))
+        let time = self.clock.zero + Duration::from_nanos(now.as_nanos());
+        self.clock.floor.max(time)
     }
 }
 
-/// Returns whether `calls` are exactly the `expected` ones, in any order. `expected` must have no
-/// duplicates.
+/// Returns whether `calls` is a permutation of `expected`, which must have no duplicates.
 fn are_calls(calls: &[Made], expected: &[Action]) -> bool {
     calls.len() == expected.len()
         && expected

@@ -1,6 +1,7 @@
-//! Memberships change one step at a time (docs/internals/protocol/membership.md#membership). A
-//! leader proposes a membership only when the previous one and an entry of its own term are
-//! committed. The majorities before and after a step overlap, so two leaders can never decide
+//! Memberships change one step at a time (see docs/internals/protocol/membership.md#membership).
+//!
+//! A leader proposes a membership only after committing the previous one and an entry from its own
+//! term. Majorities before and after each step overlap, so two leaders can never decide
 //! independently.
 
 use std::collections::BTreeSet;
@@ -10,32 +11,27 @@ use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term}
 
 use super::violation::{Result, Violation};
 
-/// Checks that the membership in force on a node comes from its log. The log goes from `first` to
-/// `last`, and the membership is the entry at `since`; `is_one` returns whether the entry at an
-/// index is a membership.
+/// Checks that a node's active membership, taken from index `since`, is still in its log.
 ///
 /// # Errors
-/// The entry has been truncated or overwritten, so its membership must not be in force. A compacted
-/// entry is no error.
-pub fn check_in_force(
+/// Fails if the entry was truncated or overwritten. It may have been compacted.
+pub fn check_active(
     node: NodeId,
     since: LogIndex,
     (first, last): (LogIndex, LogIndex),
-    is_one: impl Fn(LogIndex) -> bool,
+    is_membership: impl Fn(LogIndex) -> bool,
 ) -> Result {
-    if since < first || since <= last && is_one(since) {
+    if since < first || since <= last && is_membership(since) {
         Ok(())
     } else {
         Err(Violation::MembershipNotInLog { node, since, last })
     }
 }
 
-/// Checks a membership that a leader of `term` has appended at `index`. The previous membership is
-/// at `before_at`. The leader's commit index is `commit`, and the entry there has the term
-/// `commit_term`.
+/// Checks a leader's proposal to change the membership from `before` to `after`.
 ///
 /// # Errors
-/// The leader proposed the membership too early, or the change is not a valid step.
+/// Fails if the proposal is premature or isn't a valid step.
 pub fn check_proposal(
     leader: NodeId,
     term: Term,
@@ -43,18 +39,18 @@ pub fn check_proposal(
     (index, after): (LogIndex, &Membership),
     (commit, commit_term): (LogIndex, Option<Term>),
 ) -> Result {
-    if before_at > commit || commit_term.is_some_and(|of| of != term) {
-        let epoch = after.epoch;
+    if before_at > commit || commit_term.is_some_and(|commit_term| commit_term != term) {
         return Err(Violation::MembershipChangedTooEarly {
             leader,
             term,
             index,
-            epoch,
+            epoch: after.epoch,
             before_at,
             commit,
             commit_term,
         });
     }
+
     if is_step(before, after) {
         Ok(())
     } else {
@@ -67,74 +63,83 @@ pub fn check_proposal(
     }
 }
 
-/// Returns whether the members that satisfy `those` are a majority of both the old and the new
-/// voters. It does not use [`Membership::is_quorum`], because a bug there would also blind the
+/// Returns whether `includes` selects a majority of both the old and the new voters.
+///
+/// Deliberately independent of [`Membership::is_quorum`], so that a bug there can't blind the
 /// checkers.
-pub(super) fn is_quorum(membership: &Membership, those: impl Fn(MemberId) -> bool) -> bool {
-    [MemberRole::Joining, MemberRole::Leaving]
-        .into_iter()
-        .all(|changing| {
-            let half = membership
-                .members
-                .iter()
-                .filter(|(_, of)| [MemberRole::Voter, changing].contains(&of.role));
-            half.map(|(id, _)| if those(*id) { 1 } else { -1 })
-                .sum::<i32>()
-                > 0
-        })
+pub(super) fn is_quorum(membership: &Membership, includes: impl Fn(MemberId) -> bool) -> bool {
+    let has_majority = |changing: MemberRole| {
+        let margin: i32 = membership
+            .members
+            .iter()
+            .filter(|(_, member)| member.role == MemberRole::Voter || member.role == changing)
+            .map(|(id, _)| if includes(*id) { 1 } else { -1 })
+            .sum();
+        margin > 0
+    };
+    has_majority(MemberRole::Joining) && has_majority(MemberRole::Leaving)
 }
 
-/// Returns the last incarnation of `node` that `membership` records, and whether it is still a
-/// member (true) or was removed (false).
-fn last_incarnation(membership: &Membership, node: NodeId) -> Option<(Incarnation, bool)> {
-    let member = membership
-        .members
-        .keys()
-        .find(|id| id.node() == node)
-        .map(|id| (id.incarnation(), true));
-    member.or_else(|| membership.removed.get(&node).map(|last| (*last, false)))
+/// The latest incarnation of a node that a membership records.
+struct LastIncarnation {
+    incarnation: Incarnation,
+    is_member: bool,
 }
 
-/// Returns whether a membership change keeps track of all incarnations. It must forget no node,
-/// readmit no removed incarnation, and change no member's claimed boot id.
+fn last_incarnation(membership: &Membership, node: NodeId) -> Option<LastIncarnation> {
+    if let Some(id) = membership.members.keys().find(|id| id.node() == node) {
+        return Some(LastIncarnation {
+            incarnation: id.incarnation(),
+            is_member: true,
+        });
+    }
+
+    let incarnation = *membership.removed.get(&node)?;
+    Some(LastIncarnation {
+        incarnation,
+        is_member: false,
+    })
+}
+
+/// Returns `false` if a change forgets a node, readmits a removed incarnation, or alters a claimed
+/// boot id.
 fn keeps_identities(before: &Membership, after: &Membership) -> bool {
-    let mut nodes = before
-        .members
-        .keys()
-        .map(|id| id.node())
-        .chain(before.removed.keys().copied());
-    let stay_known = nodes.all(|node| {
-        match (
-            last_incarnation(before, node),
-            last_incarnation(after, node),
-        ) {
-            (Some((old, was_member)), Some((new, is_member))) => {
-                new > old || new == old && (was_member || !is_member)
-            }
-            _ => false,
+    let members = before.members.keys().map(|id| id.node());
+    for node in members.chain(before.removed.keys().copied()) {
+        let Some(old) = last_incarnation(before, node) else {
+            return false;
+        };
+        let Some(new) = last_incarnation(after, node) else {
+            return false;
+        };
+
+        let is_readmitted = new.incarnation == old.incarnation && new.is_member && !old.is_member;
+        if new.incarnation < old.incarnation || is_readmitted {
+            return false;
         }
-    });
-    let mut claimed = before
+    }
+
+    before
         .boot_ids
         .iter()
-        .filter(|(id, boot_id)| **boot_id != UNCLAIMED && after.get(**id).is_some());
-    stay_known && claimed.all(|(id, boot_id)| after.boot_ids.get(id) == Some(boot_id))
+        .filter(|(id, boot_id)| **boot_id != UNCLAIMED && after.get(**id).is_some())
+        .all(|(id, boot_id)| after.boot_ids.get(id) == Some(boot_id))
 }
 
-/// Returns whether a membership may follow another: either the voters stay the same, or a joint
-/// membership begins or ends.
+/// Returns whether `after` may follow `before`. The voters may change only through a joint
+/// membership.
 fn is_step(before: &Membership, after: &Membership) -> bool {
-    let sorted = |ids: &mut dyn Iterator<Item = MemberId>| ids.collect::<BTreeSet<MemberId>>();
-    let old = sorted(&mut before.incoming());
-    let new = sorted(&mut after.incoming());
-    let safe = match (before.is_joint(), after.is_joint()) {
-        (false, true) => sorted(&mut after.outgoing()) == old,
-        (true, false) | (false, false) => old == new,
-        (true, true) => false,
+    let old_voters: BTreeSet<MemberId> = before.incoming().collect();
+    let new_voters: BTreeSet<MemberId> = after.incoming().collect();
+    let is_safe = if after.is_joint() {
+        !before.is_joint() && after.outgoing().collect::<BTreeSet<_>>() == old_voters
+    } else {
+        new_voters == old_voters
     };
-    // A removed member may return only as another incarnation.
-    let returns = after.members.keys().any(|id| before.was_removed(*id));
-    safe && !returns && keeps_identities(before, after) && after.epoch == before.epoch + 1
+
+    // A removed member may return only as a new incarnation.
+    let readmits = after.members.keys().any(|id| before.was_removed(*id));
+    is_safe && !readmits && keeps_identities(before, after) && after.epoch == before.epoch + 1
 }
 
 #[cfg(test)]
@@ -183,19 +188,19 @@ mod tests {
     #[test]
     fn the_membership_in_force_comes_from_the_log() {
         assert_eq!(
-            check_in_force(N1, 4, (5, 9), |_| false),
+            check_active(N1, 4, (5, 9), |_| false),
             Ok(()),
             "the entry is compacted"
         );
-        assert_eq!(check_in_force(N1, 7, (5, 9), |index| index == 7), Ok(()));
+        assert_eq!(check_active(N1, 7, (5, 9), |index| index == 7), Ok(()));
         let replaced = Violation::MembershipNotInLog {
             node: N1,
             since: 7,
             last: 9,
         };
-        assert_eq!(check_in_force(N1, 7, (5, 9), |_| false), Err(replaced));
+        assert_eq!(check_active(N1, 7, (5, 9), |_| false), Err(replaced));
         assert!(
-            check_in_force(N1, 10, (5, 9), |_| true).is_err(),
+            check_active(N1, 10, (5, 9), |_| true).is_err(),
             "the entry was truncated"
         );
     }
@@ -233,6 +238,7 @@ mod tests {
             ),
             "a skipped epoch"
         );
+
         let mut without = two.clone();
         without.members.remove(&M2);
         without.removed.insert(M2.node(), M2.incarnation());

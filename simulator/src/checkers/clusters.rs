@@ -1,5 +1,6 @@
-//! Only an operator begins a cluster (docs/internals/protocol/restart.md): each `init`, `restore`
-//! or `recover` leads to one cluster id at most, and nothing else leads to any.
+//! Only an operator creates a cluster (see docs/internals/protocol/restart.md).
+//!
+//! Each `init`, `restore` or `recover` produces at most one cluster id, and nothing else does.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +8,16 @@ use hovercraft_core::{ClusterId, NodeId};
 
 use super::violation::{Result, Violation};
 
-/// Checks that a new cluster id appears in a simulation only after an operator's command, at most
-/// one for each command.
+/// Matches new cluster ids to operator commands.
 #[derive(Debug, Default)]
 pub struct Clusters {
-    /// Cluster ids with which founding members have started, before they had a leader.
+    /// Ids that founding members started with, before they had a leader.
     founded: Allowance,
-    /// Cluster ids that have appeared in committed settings.
+    /// Ids seen in committed settings.
     committed: Allowance,
 }
 
-/// A set of cluster ids that may grow by one after each operator command that begins a cluster.
+/// A set of cluster ids that may grow by one per operator command.
 #[derive(Debug, Default)]
 struct Allowance {
     seen: BTreeSet<ClusterId>,
@@ -25,8 +25,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Adds the cluster id of `node`, and returns whether it is new. Fails if it is new and no
-    /// operator command accounts for it.
+    /// Returns whether `cluster` is new, or fails if no command accounts for it.
     fn add(&mut self, node: NodeId, cluster: ClusterId) -> std::result::Result<bool, Violation> {
         let is_new = self.seen.insert(cluster);
         if is_new && !std::mem::take(&mut self.may_grow) {
@@ -37,16 +36,16 @@ impl Allowance {
 }
 
 impl Clusters {
-    /// Records a command of the operator that may begin a cluster.
+    /// Records an operator command that may create a cluster.
     pub fn command(&mut self) {
-        (self.founded.may_grow, self.committed.may_grow) = (true, true);
+        self.founded.may_grow = true;
+        self.committed.may_grow = true;
     }
 
-    /// Checks a process that starts as a founding member of `cluster`. Returns whether it is the
-    /// first process with this cluster id.
+    /// Checks a founding member of `cluster`, and returns whether it's the first to use this id.
     ///
     /// # Errors
-    /// The cluster is new, and no operator command accounts for it.
+    /// Fails if the id is new and no command accounts for it.
     pub fn founds(
         &mut self,
         node: NodeId,
@@ -64,16 +63,15 @@ impl Clusters {
         }
     }
 
-    /// Checks the cluster that the committed settings of a node name.
+    /// Checks the cluster id in a node's committed settings.
     ///
     /// # Errors
-    /// The cluster is new, and no command accounts for it.
+    /// Fails if the id is new and no command accounts for it.
     pub fn commits(&mut self, node: NodeId, cluster: ClusterId) -> Result {
         if cluster.is_complete() {
-            self.committed.add(node, cluster).map(drop)
-        } else {
-            Ok(())
+            self.committed.add(node, cluster)?;
         }
+        Ok(())
     }
 }
 

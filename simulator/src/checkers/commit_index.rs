@@ -1,6 +1,6 @@
-//! The commit index never decreases and never exceeds the log, and no node executes entries beyond
-//! it. State-machine safety depends on that
-//! (docs/internals/protocol/invariants.md#rafts-guarantees).
+//! The commit index never decreases or exceeds the log, and nothing beyond it is executed.
+//!
+//! See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,16 @@ pub struct CommitIndex {
 }
 
 impl CommitIndex {
-    /// Forgets the commit index of `node`, because a new process starts. That process begins with
-    /// the index of its snapshot or of its last stored hash.
+    /// Forgets the commit index of a restarted node, which resumes from its snapshot or its last
+    /// stored hash.
     pub fn started(&mut self, node: NodeId) {
         self.known.remove(&node);
     }
 
-    /// Checks a node with commit index `commit` that has executed up to `applied`, and whose log
-    /// ends at `last`.
+    /// Checks a node's commit index against its applied index and `last` log index.
     ///
     /// # Errors
-    /// The commit index has decreased or exceeds the log, or the node has executed entries beyond
-    /// it.
+    /// Fails if `commit` has decreased, or unless `applied <= commit <= last`.
     pub fn check(
         &mut self,
         node: NodeId,
@@ -43,6 +41,7 @@ impl CommitIndex {
             });
         }
         *known = commit;
+
         if commit > last {
             return Err(Violation::CommittedBeyondLog { node, commit, last });
         }

@@ -1,48 +1,44 @@
-//! Checks that a node's files contain everything that its store has reported as durable
-//! (docs/internals/protocol/restart.md).
+//! A node's files contain everything that its store reported as durable.
 //!
-//! [`Acknowledged`] follows the write batches of one store, and knows nothing of files. A load must
-//! return all batches that were reported as durable, and may add a prefix of the others. The check
-//! runs at each start, and now and then on a copy of the disk of a running node.
+//! [`Acknowledged`] tracks a store's write batches, independently of the file format. A load must
+//! return all durable batches, and may add a prefix of the rest. This is checked at every start,
+//! and occasionally on a copy of a running node's disk.
 //!
-//! After a flipped bit, a load may lack log records, hashes and information about other members.
-//! The node must store those records again before it relies on them.
+//! After a bit flip, a load may be missing log records, hashes and information about peers. The
+//! node must store those records again before relying on them. See
+//! docs/internals/protocol/restart.md.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::storage::{Journal, MemoryJournal, PeerStorage, Persist, Stored};
 
-/// Maximum number of bytes that the checker reads from a journal at a time.
+/// Maximum size of one WAL read.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The contents that a store must have. See the [module](self).
+/// The expected contents of a store.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
     stored: Stored,
-    /// The expected log records. `stored` has only their terms.
+    /// The expected log records; `stored` has only their terms.
     journal: MemoryJournal,
-    /// Write batches that the store has received, but has not yet reported as durable.
+    /// Batches written but not yet reported as durable.
     pending: VecDeque<Persist>,
-    /// Indexes of the log records that were lost to disk damage.
     lost: BTreeSet<LogIndex>,
-    /// A copy of this state from the last [write-back](Self::written_back) of the files to the
-    /// disk. All later batches are `pending` in that copy.
+    /// The state as of the last [write-back](Self::written_back), with all later batches pending.
     on_disk: Option<Box<Self>>,
-    /// Whether a power loss has followed a compaction that was not synced. The removal of a segment
-    /// may then have reached the disk without anything that replaces it, so the log may end
-    /// earlier.
+    /// Set when power was lost after an unsynced compaction. A segment's removal may have reached
+    /// the disk without its replacement, so the log may end early.
     may_be_shorter: bool,
 }
 
 impl Acknowledged {
-    /// Returns what the store must contain after all batches that it has reported as durable.
+    /// Returns the expected state after all durable batches.
     pub fn stored(&self) -> &Stored {
         &self.stored
     }
 
-    /// Returns the indexes of the log records that were lost to disk damage and have not been
-    /// stored again.
+    /// Returns the indexes of records lost to disk damage and not yet repaired.
     pub fn lost(&self) -> &BTreeSet<LogIndex> {
         &self.lost
     }
@@ -53,7 +49,7 @@ impl Acknowledged {
             let records = self
                 .journal
                 .read(first, 0)
-                .expect("a journal in memory can be read");
+                .expect("reading an in-memory WAL cannot fail");
             Persist {
                 number: self.stored.number,
                 is_repair: true,
@@ -65,20 +61,19 @@ impl Acknowledged {
         self.lost.iter().map(repair).collect()
     }
 
-    /// Records that the store has received these write batches. They are not durable yet.
+    /// Records batches that are written but not yet durable.
     pub fn written(&mut self, batches: Vec<Persist>) {
         self.pending.extend(batches);
     }
 
-    /// Records that the store has reported all its write batches as durable.
+    /// Marks all pending batches as durable.
     pub fn synced(&mut self) {
         while let Some(batch) = self.pending.pop_front() {
             self.apply(batch);
         }
     }
 
-    /// Records that the operating system has written all files back to the disk, although the store
-    /// never syncs them.
+    /// Records that the OS has flushed the files of a store that doesn't sync.
     pub fn written_back(&mut self) {
         self.on_disk = None;
         self.on_disk = Some(Box::new(Self {
@@ -87,8 +82,8 @@ impl Acknowledged {
         }));
     }
 
-    /// Takes the contents that the store must have after a power loss without syncs: those of the
-    /// last write-back, and perhaps a prefix of the later batches.
+    /// Takes the expected contents of an unsynced store after a power loss: the last write-back,
+    /// plus possibly a prefix of the later batches.
     pub fn take_on_disk(&mut self) -> Option<Self> {
         let mut on_disk = *self.on_disk.take()?;
         on_disk.pending.extend(self.pending.iter().cloned());
@@ -99,21 +94,19 @@ impl Acknowledged {
         Some(on_disk)
     }
 
-    /// Records that a crash has kept the pending batches up to `number`, and none after it.
+    /// Records that only the pending batches up to `number` survived a crash.
     pub fn crashed_after(&mut self, number: u64) {
-        for batch in std::mem::take(&mut self.pending)
-            .into_iter()
-            .take_while(|batch| batch.number <= number)
-        {
+        let pending = std::mem::take(&mut self.pending).into_iter();
+        for batch in pending.take_while(|batch| batch.number <= number) {
             self.apply(batch);
         }
     }
 
-    /// Checks what a new process has loaded from its store. From now on the store must keep all of
-    /// that. `is_damaged` says that a bit has flipped in the files.
+    /// Checks what a new process has loaded, all of which the store must keep from now on.
+    /// `is_damaged` means that a bit has flipped in the files.
     ///
     /// # Errors
-    /// A description of what is lost or changed.
+    /// Describes what was lost or changed.
     pub fn loaded(
         &mut self,
         found: &Stored,
@@ -125,39 +118,46 @@ impl Acknowledged {
             self.stored = found.clone();
             self.journal.truncate(found.log.last() + 1);
         }
+
         if is_damaged {
-            (self.stored.peers, self.stored.hashes) = (found.peers.clone(), found.hashes.clone());
-            let log = &self.stored.log;
-            let mut next = self.stored.log.base().0 + 1;
-            self.lost.clear();
-            while next <= log.last() {
-                let read = journal
-                    .read(next, BYTES_MAX)
-                    .into_iter()
-                    .flatten()
-                    .zip(next..);
-                let intact = read
-                    .take_while(|(record, index)| log.term_at(*index) == Some(record.term))
-                    .count();
-                self.lost.extend((intact == 0).then_some(next));
-                next += intact.max(1) as u64;
-            }
+            self.stored.peers = found.peers.clone();
+            self.stored.hashes = found.hashes.clone();
+            self.find_lost(journal);
         }
         self.check(found, journal)
     }
 
-    /// Checks that a load has returned exactly the batches that were reported as durable.
+    fn find_lost(&mut self, journal: &mut dyn Journal) {
+        self.lost.clear();
+
+        let log = &self.stored.log;
+        let mut next = log.base().0 + 1;
+        while next <= log.last() {
+            let records = journal.read(next, BYTES_MAX).into_iter().flatten();
+            let intact = records
+                .zip(next..)
+                .take_while(|(record, index)| log.term_at(*index) == Some(record.term))
+                .count();
+            if intact == 0 {
+                self.lost.insert(next);
+            }
+            next += intact.max(1) as u64;
+        }
+    }
+
+    /// Checks that a load returned exactly the durable batches.
     ///
     /// # Errors
-    /// A description of what is lost or changed.
+    /// Describes what was lost or changed.
     pub fn check(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
         if *found != self.stored {
             return Err(format!(
-                "it loads {}, but {} was safe",
+                "it loaded {}, but {} was durable",
                 summary(found),
                 summary(&self.stored)
             ));
         }
+
         let mut next = found.log.base().0 + 1;
         while next <= found.log.last() {
             if self.lost.contains(&next) {
@@ -171,10 +171,10 @@ impl Acknowledged {
         Ok(())
     }
 
-    /// Reads records from the index `first` on. Returns their number, or why the read has failed.
+    /// Reads records starting at `first`, and returns their count or the reason the read failed.
     ///
     /// # Errors
-    /// The read has returned a record that was not written.
+    /// Fails if the read returns a record that was never written.
     pub fn check_read(
         &mut self,
         journal: &mut dyn Journal,
@@ -186,30 +186,25 @@ impl Acknowledged {
             Ok(records) => records,
             Err(error) => return Ok(Err(error.detail())),
         };
-        // In place of a lost record, the journal may have the one that it has replaced.
-        records.truncate(
-            self.lost
-                .range(first..)
-                .next()
-                .map_or(usize::MAX, |lost| (lost - first) as usize),
-        );
-        if self
-            .journal
-            .read(first, BYTES_MAX)
-            .is_ok_and(|written| written.starts_with(&records))
-        {
-            Ok(Ok(records.len() as u64))
-        } else {
-            Err(format!(
-                "it reads other records from entry {first} on than it has written"
-            ))
+
+        // In place of a lost record, the WAL may return the one that it overwrote.
+        if let Some(lost) = self.lost.range(first..).next() {
+            records.truncate((lost - first) as usize);
         }
+
+        let written = self.journal.read(first, BYTES_MAX);
+        if !written.is_ok_and(|written| written.starts_with(&records)) {
+            return Err(format!(
+                "the records read from entry {first} on differ from those written"
+            ));
+        }
+        Ok(Ok(records.len() as u64))
     }
 
     fn apply(&mut self, batch: Persist) {
-        self.on_disk
-            .iter_mut()
-            .for_each(|on_disk| on_disk.pending.push_back(batch.clone()));
+        if let Some(on_disk) = &mut self.on_disk {
+            on_disk.pending.push_back(batch.clone());
+        }
         let stored = &mut self.stored;
         let is_truncation = batch.is_truncation();
         stored.number = batch.number;
@@ -222,6 +217,7 @@ impl Acknowledged {
         PeerStorage::update(&mut stored.peers, &batch.peers);
         stored.starts.update(&batch.starts);
         stored.hashes.update(&batch.hashes);
+
         if let Some(compacted) = batch.compacted {
             stored.log.compact(compacted);
             self.journal.put_compacted(compacted);
@@ -229,12 +225,14 @@ impl Acknowledged {
                 .retain(|lost| (stored.log.base().0 + 1..=stored.log.last()).contains(lost));
         }
         stored.hashes.remove_up_to(stored.log.base().0);
+
         if is_truncation {
             stored.log.truncate(batch.first);
             stored.hashes.remove_from(batch.first);
             self.journal.truncate(batch.first);
             self.lost.retain(|lost| *lost < batch.first);
         }
+
         for (record, index) in batch.records.into_iter().zip(batch.first..) {
             if batch.is_repair {
                 self.lost.remove(&index);
@@ -276,7 +274,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the contents after `safe` batches, and `pending` further ones. Each has one record.
+    /// Returns the contents after `safe` durable and `pending` further batches of one record each.
     fn after(safe: u64, pending: u64, body: &'static [u8]) -> Acknowledged {
         let records = vec![StoredRecord {
             term: 1,

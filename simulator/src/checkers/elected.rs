@@ -1,10 +1,8 @@
-//! A leader has received the votes of a majority in its term, whatever it believes to have counted
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/membership.md#membership).
+//! A leader has really received votes from a majority, whatever its own tally says.
 //!
-//! The candidate's own log determines the voters. If its latest membership may not be committed, a
-//! majority of either that or an earlier possible one is enough. Votes of learners and of
-//! identities outside the group do not count.
+//! The candidate's log determines the voters. If its latest membership may be uncommitted, a
+//! majority of that or any earlier possible membership is enough. Votes from learners and
+//! non-members don't count. See docs/internals/protocol/membership.md#membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +11,7 @@ use hovercraft_core::{MemberId, Membership, NodeId, Term};
 use super::changes::is_quorum;
 use super::violation::{Result, Violation};
 
-/// Number of terms for which a node's votes are remembered.
+/// Number of terms to remember per node.
 const TERMS_MAX: usize = 8;
 
 /// Votes that each candidate has received.
@@ -23,12 +21,12 @@ pub struct Elected {
 }
 
 impl Elected {
-    /// Forgets the votes that `node` has received, because a new process starts.
+    /// Forgets the votes that a restarted node had received.
     pub fn started(&mut self, node: NodeId) {
         self.votes.remove(&node);
     }
 
-    /// Records that a node receives the vote of `from` in this term.
+    /// Records that `node` received a vote from `from`.
     pub fn granted(&mut self, node: NodeId, term: Term, from: MemberId) {
         let terms = self.votes.entry(node).or_default();
         terms.entry(term).or_default().insert(from);
@@ -37,11 +35,10 @@ impl Elected {
         }
     }
 
-    /// Checks that a node which has become leader of `term` has the votes of a majority in at least
-    /// one of `memberships`.
+    /// Checks a node that has become leader of `term`.
     ///
     /// # Errors
-    /// The node has not received enough votes.
+    /// Fails unless its votes form a majority in at least one of `memberships`.
     pub fn leads<'a>(
         &self,
         node: MemberId,
@@ -55,13 +52,13 @@ impl Elected {
             .cloned()
             .unwrap_or_default();
         votes.insert(node);
+
         let memberships: Vec<&Membership> = memberships.collect();
-        if memberships
-            .iter()
-            .any(|membership| is_quorum(membership, |id| votes.contains(&id)))
-        {
+        let elects = |membership: &&Membership| is_quorum(membership, |id| votes.contains(&id));
+        if memberships.iter().any(elects) {
             return Ok(());
         }
+
         let voters = memberships
             .last()
             .into_iter()
@@ -107,6 +104,7 @@ mod tests {
             voters: vec![M1, M2, M3],
         };
         assert_eq!(leads(&checker, &group(3)), Err(alone));
+
         checker.granted(N1, 4, M2);
         checker.started(N1);
         assert!(leads(&checker, &group(3)).is_err());

@@ -1,9 +1,8 @@
-//! An epoch names one membership: no two committed memberships have the same epoch. Nodes announce
-//! only committed memberships (docs/internals/protocol/membership.md#membership).
+//! No two committed memberships share an epoch, and nodes announce only committed ones.
 //!
-//! A node that joins begins with the leader's report. That report has the addresses which members
-//! have proved, also before the log has them
-//! (docs/internals/protocol/networks.md#members-that-move), and it may lack their host names.
+//! A joining node starts from the leader's report. That may omit host names, and may contain proven
+//! addresses that aren't in the log yet (see
+//! docs/internals/protocol/networks.md#members-that-move).
 
 use std::collections::BTreeMap;
 
@@ -15,12 +14,12 @@ use super::violation::{Result, Violation};
 #[derive(Clone, Debug)]
 pub struct Epochs {
     committed: BTreeMap<u64, Membership>,
-    /// The memberships with which nodes have joined, as far as they differ from the committed ones.
+    /// Memberships that nodes joined with, where they differ from the committed ones.
     reported: Vec<Membership>,
 }
 
 impl Epochs {
-    /// Creates the checker for a group that starts with the membership `first`.
+    /// Creates a checker for a group with the initial membership `first`.
     pub fn new(first: &Membership) -> Self {
         Self {
             committed: [(first.epoch, first.clone())].into(),
@@ -28,7 +27,6 @@ impl Epochs {
         }
     }
 
-    /// Returns the committed membership with the highest epoch.
     pub(super) fn newest(&self) -> &Membership {
         self.committed
             .values()
@@ -39,7 +37,7 @@ impl Epochs {
     /// Records a membership that a node has committed.
     ///
     /// # Errors
-    /// Another committed membership has the same epoch.
+    /// Fails if a different membership was committed with the same epoch.
     pub fn committed(&mut self, node: NodeId, membership: &Membership) -> Result {
         let known = self
             .committed
@@ -48,23 +46,25 @@ impl Epochs {
         if known == membership || self.reported.contains(membership) {
             return Ok(());
         }
+
         let found = Box::new(membership.clone());
         let known = Box::new(known.clone());
         Err(Violation::EpochReused { node, found, known })
     }
 
-    /// Checks the membership with which the log of a newly added node begins.
+    /// Checks the membership that a newly added node starts with.
     ///
     /// # Errors
-    /// Its members or their roles differ from those of the committed membership with the same
-    /// epoch.
+    /// Fails if its members or roles differ from the committed membership of that epoch.
     pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
-        let roles = |of: &Membership| {
-            of.members
+        let roles = |membership: &Membership| {
+            membership
+                .members
                 .iter()
                 .map(|(id, member)| (*id, member.role))
                 .collect::<Vec<_>>()
         };
+
         match self.committed.get(&membership.epoch) {
             Some(known) if known != membership && roles(known) == roles(membership) => {
                 self.reported.push(membership.clone());
@@ -74,28 +74,24 @@ impl Epochs {
         }
     }
 
-    /// Checks that a membership which `node` sends to another node is committed.
+    /// Checks a membership that `node` sends to a peer.
     ///
     /// # Errors
-    /// The membership is not committed.
+    /// Fails if it isn't committed.
     pub fn told(&self, node: NodeId, membership: &Membership) -> Result {
-        // Of the removed members, the message need only name the receiver.
-        let is_that = |committed: &Membership| {
+        // The message may omit removed members other than the receiver.
+        let matches = |committed: &Membership| {
             let mut removed = membership.removed.iter();
             committed.members == membership.members
                 && removed.all(|(node, last)| committed.removed.get(node) == Some(last))
         };
+
         let reported = self
             .reported
             .iter()
             .filter(|reported| reported.epoch == membership.epoch);
-        if self
-            .committed
-            .get(&membership.epoch)
-            .into_iter()
-            .chain(reported)
-            .any(is_that)
-        {
+        let committed = self.committed.get(&membership.epoch);
+        if committed.into_iter().chain(reported).any(matches) {
             return Ok(());
         }
         Err(Violation::UncommittedMembershipSent {
@@ -123,6 +119,7 @@ mod tests {
         assert_eq!(checker.committed(N1, &next), Ok(()));
         assert_eq!(checker.committed(N2, &next), Ok(()));
         assert_eq!(checker.told(N2, &next), Ok(()));
+
         let left = |node| Membership {
             epoch: 3,
             removed: [(node, Incarnation(1))].into(),
@@ -160,10 +157,9 @@ mod tests {
     fn a_node_may_join_with_other_addresses_but_not_with_other_members() {
         let mut checker = Epochs::new(&group(3));
         let mut moved = group(3);
-        moved
-            .members
-            .values_mut()
-            .for_each(|member| member.addresses.peers = member.addresses.requests);
+        for member in moved.members.values_mut() {
+            member.addresses.peers = member.addresses.requests;
+        }
         assert!(checker.told(N2, &moved).is_err());
         assert_eq!(checker.joined(N2, &moved), Ok(()));
         assert_eq!(

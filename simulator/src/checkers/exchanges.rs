@@ -1,13 +1,12 @@
-//! Checks that no two processes reply to each other for ever.
+//! No two processes reply to each other forever.
 //!
-//! A datagram that a process sends in reaction to another datagram continues the same *exchange*. A
-//! timer, an application or a disk begins a new exchange, and so does a process that makes
-//! progress. So an endless exchange costs traffic at the speed of the network, and achieves
-//! nothing.
+//! A datagram sent in response to another continues the same *exchange*. A timer, application or
+//! disk starts a new one, as does a process that makes progress. An endless exchange therefore
+//! generates traffic at network speed without achieving anything.
 //!
-//! A request that has waited in a router continues its own exchange, and not that of the FEEDBACK
-//! which has made room for it. Otherwise the independent requests that a busy worker refuses one
-//! after the other would count as one exchange.
+//! A request that was queued in a router continues its own exchange, not that of the FEEDBACK that
+//! released it. Otherwise, independent requests rejected in turn by a busy worker would count as
+//! one exchange.
 
 use std::collections::VecDeque;
 
@@ -16,29 +15,27 @@ use hovercraft_core::Node;
 use super::violation::{Result, Violation};
 use crate::flight::Party;
 
-/// Number of datagrams that an exchange may have in addition to one long request and its reply. It
-/// covers proofs of identity, a search for the leader or for a body among nine nodes, and
-/// replication.
-const DETOURS: usize = 64;
+/// Datagrams allowed beyond one large request and its reply. Covers proofs of identity,
+/// replication, and a search for the leader or a body among nine nodes.
+const EXTRA_DATAGRAMS: usize = 64;
 
-/// Tracks the length of the current exchange: a chain of datagrams, each sent in reaction to the
-/// previous one.
+/// Tracks the length of the current exchange.
 #[derive(Debug)]
 pub struct Exchanges {
     len_max: u32,
-    /// Length of the chain of datagrams that has led to the current step of the simulation.
+    /// Length of the chain of datagrams that led to the current step.
     len: u32,
-    /// The [`progress`] of each node at its last step, by id.
+    /// Each node's [`progress`] as of its last step, indexed by id.
     progress: Vec<u64>,
-    /// The length of the exchange of each request that waits in the router, the oldest first.
+    /// Exchange lengths of the requests queued in the router, oldest first.
     waiting: VecDeque<u32>,
 }
 
 impl Exchanges {
-    /// Creates a checker for a world in which a request and its reply have up to `packets_max`
-    /// packets. In the worst case the receiver asks for each packet separately.
+    /// Creates a checker for requests and replies of up to `packets_max` packets, which in the
+    /// worst case are requested one by one.
     pub fn new(packets_max: usize) -> Self {
-        let len_max = u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX);
+        let len_max = u32::try_from(2 * packets_max + EXTRA_DATAGRAMS).unwrap_or(u32::MAX);
         Self {
             len_max,
             len: 0,
@@ -47,17 +44,17 @@ impl Exchanges {
         }
     }
 
-    /// Ends the present exchange: the next datagram begins a new one.
+    /// Ends the current exchange.
     pub fn end(&mut self) {
         self.len = 0;
     }
 
-    /// Records that a process reads the datagram with this position in its exchange.
+    /// Records the receipt of a datagram at `position` in its exchange.
     pub fn received(&mut self, position: u32) {
         self.len = self.len.max(position);
     }
 
-    /// Ends the present exchange if the node has made progress since its last step.
+    /// Ends the current exchange if the node has made progress since its last step.
     pub fn acted(&mut self, node: &Node) {
         let id = usize::from(node.me().node().0);
         let now = progress(node);
@@ -69,23 +66,22 @@ impl Exchanges {
         }
     }
 
-    /// Records how many requests wait in the router after its step, before its packets are sent.
+    /// Records the router's queue length after a step, before its packets are sent.
     pub fn routed(&mut self, waiting: usize) {
         let released = self.waiting.len().saturating_sub(waiting);
         self.len = self.waiting.drain(..released).max().unwrap_or(self.len);
         self.waiting.resize(waiting, self.len);
     }
 
-    /// Returns the position in its exchange of a datagram that is sent now, from 1.
+    /// Returns the 1-based position of the next datagram in its exchange.
     pub fn position(&self) -> u32 {
         self.len + 1
     }
 
-    /// Checks that a datagram of the kind `what`, which is sent now, does not continue an endless
-    /// chain of replies.
+    /// Checks that a datagram of kind `what` may continue the current exchange.
     ///
     /// # Errors
-    /// Its exchange is longer than any useful one.
+    /// Fails if the exchange is longer than any useful one.
     pub fn sent(&self, from: Party, what: &'static str) -> Result {
         if self.len < self.len_max {
             Ok(())
@@ -99,10 +95,10 @@ impl Exchanges {
     }
 }
 
-/// Returns a number that changes when a node fetches, stores, commits or executes anything new,
-/// accepts a direct read, or gives up fetching a body.
+/// Returns a number that changes whenever a node fetches, stores, commits or executes something,
+/// accepts a direct read, or abandons a fetch.
 ///
-/// Giving up counts because a leader may do so for one forwarded request id after another.
+/// Abandoning counts because a leader may do that for a whole series of forwarded request ids.
 fn progress(node: &Node) -> u64 {
     let consensus = node.consensus();
     let counters = node.counters();
@@ -122,7 +118,7 @@ mod tests {
     #[test]
     fn an_exchange_is_found_one_past_the_limit() {
         let mut exchanges = Exchanges::new(3);
-        for _ in 0..2 * 3 + DETOURS {
+        for _ in 0..2 * 3 + EXTRA_DATAGRAMS {
             assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
             let position = exchanges.position();
             exchanges.end();

@@ -1,6 +1,7 @@
-//! An operation that its client has abandoned takes no effect
-//! (docs/internals/protocol/sessions.md). Each entry of a session names the lowest seq that the
-//! client still waits for. A late copy of an operation below it must not undo later operations.
+//! An operation never takes effect after its client has abandoned it.
+//!
+//! Each entry in a session carries the lowest seq that the client is still waiting for. A late copy
+//! of an operation below that must not undo later ones. See docs/internals/protocol/sessions.md.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,7 @@ use hovercraft_core::log::entry::Entry;
 use super::bundled::Place;
 use super::violation::{Result, Violation};
 
-/// Lowest seq that the client of each session may still wait for, after the last entry that any
-/// node has executed.
+/// The lowest seq that each session may still be waiting for, as of the last executed entry.
 #[derive(Debug, Default)]
 pub struct Fence {
     executed: Place,
@@ -19,16 +19,17 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Checks the effect of an entry that a node has executed. Only the first execution at each
-    /// place counts; [`super::at_most_once`] checks that other nodes reach the same effect.
+    /// Checks the first execution of an operation. [`super::at_most_once`] covers the other
+    /// replicas.
     ///
     /// # Errors
-    /// The operation took effect although its client had abandoned it.
+    /// Fails if an abandoned operation took effect.
     pub fn applied(&mut self, place @ (index, _): Place, entry: &Entry, effect: Effect) -> Result {
         if place <= self.executed {
             return Ok(());
         }
         self.executed = place;
+
         let Some(session) = entry.request.session else {
             return Ok(());
         };
@@ -38,21 +39,18 @@ impl Fence {
         ) {
             return Ok(());
         }
-        let client = session.client;
-        let seq = session.seq;
-        let first_unacked = self.first_unacked.entry(client).or_default();
+
+        let first_unacked = self.first_unacked.entry(session.client).or_default();
         *first_unacked = session.first_unacked.max(*first_unacked);
-        let first_unacked = *first_unacked;
-        if seq < first_unacked {
-            Err(Violation::AbandonedOperationExecuted {
-                client,
-                seq,
-                first_unacked,
+        if session.seq < *first_unacked {
+            return Err(Violation::AbandonedOperationExecuted {
+                client: session.client,
+                seq: session.seq,
+                first_unacked: *first_unacked,
                 index,
-            })
-        } else {
-            Ok(())
+            });
         }
+        Ok(())
     }
 }
 

@@ -1,9 +1,8 @@
-//! Checks that a process does not take a member identity whose votes or acknowledgements it may
-//! have forgotten (docs/internals/protocol/restart.md).
+//! A process never assumes an identity whose votes or acknowledgements it may have forgotten.
 //!
-//! - A process without a store does not take an identity that has been in use.
-//! - Once a store is known to be stale (rolled back), every process that starts on it knows that
-//!   too, and so does not vote.
+//! A process without a store must use a fresh identity. Once a store is known to be stale, every
+//! process that starts from it must know that too, so that it doesn't vote. See
+//! docs/internals/protocol/restart.md.
 
 use std::collections::BTreeSet;
 
@@ -12,23 +11,22 @@ use hovercraft_core::MemberId;
 
 use super::violation::{Result, Violation};
 
-/// All member identities (node id and incarnation) that processes have used.
+/// Tracks the member identities that processes have used.
 #[derive(Debug, Default)]
 pub struct Identities {
-    lived: BTreeSet<MemberId>,
-    /// Members whose current data directory one of their processes has found to be stale (rolled
-    /// back to an earlier state).
+    used: BTreeSet<MemberId>,
+    /// Members that have found their current data directory to be stale.
     stale_stores: BTreeSet<MemberId>,
 }
 
 impl Identities {
-    /// Checks the identity with which a process starts.
+    /// Checks the identity of a starting process.
     ///
     /// # Errors
-    /// The process lacks the state of an earlier one with that identity, and does not know it.
+    /// Fails if the process is unaware that it has lost a predecessor's state.
     pub fn starts(&mut self, startup: &Startup) -> Result {
         let member = startup.identity.member;
-        if !self.lived.insert(member) && !startup.is_stored {
+        if !self.used.insert(member) && !startup.is_stored {
             return Err(Violation::IdentityReused { member });
         }
         if self.stale_stores.contains(&member) && startup.stale_store.is_none() {
@@ -37,7 +35,7 @@ impl Identities {
         Ok(())
     }
 
-    /// Records whether the data directory of a member is known to be stale.
+    /// Records whether a member's data directory is known to be stale.
     pub fn set_stale_store(&mut self, member: MemberId, is_known: bool) {
         if is_known {
             self.stale_stores.insert(member);
@@ -77,6 +75,7 @@ mod tests {
             is_stored: true,
             ..new.clone()
         };
+
         assert_eq!(
             [&new, &stored].map(|startup| checker.starts(startup)),
             [Ok(()), Ok(())]
@@ -85,6 +84,7 @@ mod tests {
             checker.starts(&new),
             Err(Violation::IdentityReused { member })
         );
+
         checker.set_stale_store(member, true);
         assert_eq!(
             checker.starts(&stored),

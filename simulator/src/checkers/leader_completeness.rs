@@ -1,5 +1,6 @@
-//! Raft's leader completeness: the log of every later leader contains all committed entries
-//! (docs/internals/protocol/invariants.md#rafts-guarantees).
+//! Raft's leader completeness: a committed entry is in the log of every later leader.
+//!
+//! See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +9,32 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 use super::recent::bound;
 use super::violation::{Result, Violation};
 
-/// Two terms for every committed entry: the entry's own term, and the lowest current term of any
-/// node that executed it.
-///
-/// The entry was committed no later than the latter term, possibly long after its own term. Only
-/// leaders of later terms must have it (Raft, figure 8).
+/// Tracks committed entries, and checks new leaders against them.
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {
-    committed: BTreeMap<LogIndex, (Term, Term)>,
+    committed: BTreeMap<LogIndex, CommittedEntry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CommittedEntry {
+    term: Term,
+    /// The lowest term in which any node executed the entry, possibly long after `term`. Only
+    /// leaders of later terms must have it (Raft paper, figure 8).
+    committed_in: Term,
 }
 
 impl LeaderCompleteness {
-    /// Records that a node, whose current term is `now`, executes the entry with this `index` and
-    /// `term`.
+    /// Records that a node in term `now` executes the entry with this `index` and `term`.
     ///
     /// # Errors
-    /// Another node executed an entry of a different term at this index.
+    /// Fails if another node executed an entry from a different term at this index.
     pub fn committed(&mut self, node: NodeId, index: LogIndex, term: Term, now: Term) -> Result {
-        let (known, committed_in) = self.committed.entry(index).or_insert((term, now));
-        *committed_in = now.min(*committed_in);
-        let known = *known;
+        let entry = self.committed.entry(index).or_insert(CommittedEntry {
+            term,
+            committed_in: now,
+        });
+        entry.committed_in = entry.committed_in.min(now);
+        let known = entry.term;
         bound(&mut self.committed);
         if known == term {
             Ok(())
@@ -41,23 +48,20 @@ impl LeaderCompleteness {
         }
     }
 
-    /// The term of the entry that was executed at `index`, if any.
+    /// Returns the term of the entry executed at `index`, if any.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        self.committed.get(&index).map(|(term, _)| *term)
+        self.committed.get(&index).map(|entry| entry.term)
     }
 
-    /// The lowest term of any node that has executed the entry at `index`.
+    /// Returns the lowest term in which any node executed the entry at `index`.
     pub fn committed_in(&self, index: LogIndex) -> Option<Term> {
-        self.committed
-            .get(&index)
-            .map(|(_, committed_in)| *committed_in)
+        self.committed.get(&index).map(|entry| entry.committed_in)
     }
 
-    /// Checks the log of a node that has become leader of `term`. The log begins at `first`, and
-    /// `term_at` returns the term of each entry.
+    /// Checks a new leader's log, which starts at `first`.
     ///
     /// # Errors
-    /// The log lacks an entry that was committed in an earlier term.
+    /// Fails if it's missing an entry that was committed before `term`.
     pub fn leads(
         &self,
         node: NodeId,
@@ -65,14 +69,14 @@ impl LeaderCompleteness {
         first: LogIndex,
         term_at: impl Fn(LogIndex) -> Option<Term>,
     ) -> Result {
-        for (&index, &(committed, committed_in)) in self.committed.range(first..).rev() {
+        for (&index, entry) in self.committed.range(first..).rev() {
             let found = term_at(index);
-            if committed_in < term && found != Some(committed) {
+            if entry.committed_in < term && found != Some(entry.term) {
                 return Err(Violation::LeaderIncomplete {
                     node,
                     term,
                     index,
-                    committed,
+                    committed: entry.term,
                     found,
                 });
             }
@@ -110,8 +114,8 @@ mod tests {
         );
     }
 
-    /// In term 3 a node was elected, but it processes the votes long after, when a leader of term 5
-    /// has committed an entry of term 1.
+    /// A node wins term 3, but doesn't process the votes until the leader of term 5 has committed
+    /// an entry from term 1.
     #[test]
     fn a_leader_need_not_have_entries_that_were_committed_in_later_terms() {
         let mut checker = two_committed();
@@ -130,7 +134,7 @@ mod tests {
     #[test]
     fn a_leader_without_a_committed_entry_is_found() {
         let checker = two_committed();
-        let lacks = Violation::LeaderIncomplete {
+        let incomplete = Violation::LeaderIncomplete {
             node: N2,
             term: 2,
             index: 2,
@@ -139,7 +143,7 @@ mod tests {
         };
         assert_eq!(
             checker.leads(N2, 2, 1, |index| (index < 2).then_some(1)),
-            Err(lacks)
+            Err(incomplete)
         );
     }
 

@@ -1,10 +1,11 @@
-//! Checks the local reads of one process (docs/internals/protocol/services.md#local-reads). A read
-//! sees a state of its position's cluster, at or after that position, and no earlier one than a
-//! read before it. It ends by its deadline.
+//! Local reads never go back in the log, and finish by their deadline.
 //!
-//! This checker looks only at where in the log a read runs. That the state there is committed
-//! follows from [`super::same_log`] and [`super::same_state`], and the swarm replays the log to
-//! compare the reply, as for any other read.
+//! A read must also see its position's cluster, at or after that position. See
+//! docs/internals/protocol/services.md#local-reads.
+//!
+//! This checker looks only at where in the log a read runs. [`super::same_log`] and
+//! [`super::same_state`] ensure that the state there is committed, and the swarm verifies the reply
+//! by replaying the log.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ struct Pending {
 }
 
 impl LocalReads {
-    /// Creates the checker for a process whose predecessors have read the state at `newest`.
+    /// Creates a checker for a process whose predecessors have read up to `newest`.
     pub fn new(newest: Position) -> Self {
         Self {
             submitted: 0,
@@ -47,7 +48,7 @@ impl LocalReads {
         LocalReadId(self.submitted)
     }
 
-    /// Records a read that the node is given.
+    /// Records a read submitted to the node.
     pub fn submitted(&mut self, read: &LocalRead) {
         self.submitted += 1;
         self.pending.insert(
@@ -59,10 +60,10 @@ impl LocalReads {
         );
     }
 
-    /// Checks an output of the node, and records it if it fails a read.
+    /// Checks a node's output, recording any failed read.
     ///
     /// # Errors
-    /// The node would sleep past the deadline of a read.
+    /// Fails if the node would sleep past a read's deadline.
     pub fn output(&mut self, node: &Node, output: &Output) -> Result {
         match output {
             Output::LocalReadFailed { id, error } if self.pending.remove(id).is_some() => {
@@ -73,12 +74,12 @@ impl LocalReads {
             }
             Output::Timeout(wakes_at, _) => {
                 if let Some(read) = self.pending.values().find(|read| read.deadline < *wakes_at) {
-                    let rule = "a local read ends by its deadline \
+                    let rule = "a local read must finish by its deadline \
                                 (docs/internals/protocol/services.md#local-reads)";
                     return Err(broken(
                         node,
                         rule,
-                        format!("sleeps until {wakes_at:?} with {read:?}"),
+                        format!("would sleep until {wakes_at:?} with {read:?} pending"),
                     ));
                 }
             }
@@ -90,9 +91,9 @@ impl LocalReads {
     /// Checks and records the result of a read that `applier` has just executed.
     ///
     /// # Errors
-    /// The read has seen a state that it must not see.
+    /// Fails if the read saw a partial, stale or foreign state.
     pub fn executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
-        // A read that has timed out no longer has a caller.
+        // The read may already have timed out.
         let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else {
             return Ok(());
         };
@@ -104,27 +105,26 @@ impl LocalReads {
 
         let state = Position::new(applier.settings().cluster, applier.applied());
         let is_whole = applier.is_at_index() && applier.halted().is_none();
-        if !is_whole
-            || !state.cluster().agrees_with(after.cluster())
-            || state.index() < after.index()
-        {
-            let rule = "a local read sees the state after a whole entry, at or after its position \
+        let is_up_to_date =
+            state.cluster().agrees_with(after.cluster()) && state.index() >= after.index();
+        if !is_whole || !is_up_to_date {
+            let rule = "a local read must run between entries, at or after its position \
                         (docs/internals/protocol/services.md#local-reads)";
             return Err(broken(
                 node,
                 rule,
-                format!("reads at {state} for the position {after}"),
+                format!("read at {state} for position {after}"),
             ));
         }
 
         let earlier = std::mem::replace(&mut self.newest, state);
         if state < earlier {
-            let rule = "the local reads of a node never go back in the log \
+            let rule = "local reads must not go back in the log \
                         (docs/internals/protocol/services.md#local-reads)";
             return Err(broken(
                 node,
                 rule,
-                format!("reads at {state} after {earlier}"),
+                format!("read at {state} after reading at {earlier}"),
             ));
         }
         Ok(())
@@ -135,7 +135,7 @@ impl LocalReads {
         self.newest
     }
 
-    /// Takes the results of the reads that have ended.
+    /// Drains the results of finished reads.
     pub fn take_replies(&mut self) -> Vec<LocalReply> {
         std::mem::take(&mut self.replies)
     }

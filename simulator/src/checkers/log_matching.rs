@@ -1,5 +1,6 @@
-//! Raft's log matching: entries with equal index and term are equal, and so are all entries before
-//! them (docs/internals/protocol/invariants.md#rafts-guarantees).
+//! Raft's log matching: logs that share an index and term are identical up to that entry.
+//!
+//! See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +10,25 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 use super::recent::bound;
 use super::violation::{Result, Violation};
 
-/// Every (index, term) that any log has held.
+/// Every entry that any log has held.
 #[derive(Debug, Default)]
 pub struct LogMatching {
-    known: BTreeMap<(LogIndex, Term), (Option<Term>, Entry)>,
+    known: BTreeMap<(LogIndex, Term), KnownEntry>,
+}
+
+#[derive(Debug)]
+struct KnownEntry {
+    entry: Entry,
+    /// Term of the preceding entry, if known.
+    before: Option<Term>,
 }
 
 impl LogMatching {
-    /// Checks an entry in a node's log; `before` is the term of the preceding entry, if known. If
-    /// equal entries always follow entries of equal terms, the logs before them are equal by
-    /// induction.
+    /// Checks an entry in a node's log. `before` is the term of the preceding entry, if known;
+    /// comparing it covers the earlier entries by induction.
     ///
     /// # Errors
-    /// Another log holds a different entry under the same index and term, or a different term
-    /// before it.
+    /// Fails if another log has a different entry or preceding term at this index and term.
     pub fn holds(
         &mut self,
         node: NodeId,
@@ -31,20 +37,24 @@ impl LogMatching {
         before: Option<Term>,
         entry: &Entry,
     ) -> Result {
-        let (known_before, known) = self.known.entry((index, term)).or_insert((before, *entry));
-        let same_before = known_before.is_none() || before.is_none() || *known_before == before;
-        if known != entry || !same_before {
+        let known = self.known.entry((index, term)).or_insert(KnownEntry {
+            entry: *entry,
+            before,
+        });
+        let same_before = known.before.is_none() || before.is_none() || known.before == before;
+        if known.entry != *entry || !same_before {
             return Err(Violation::LogsDiffer {
                 node,
                 index,
                 term,
                 found_before: before.unwrap_or(0),
                 found: Box::new(*entry),
-                known_before: known_before.unwrap_or(0),
-                known: Box::new(*known),
+                known_before: known.before.unwrap_or(0),
+                known: Box::new(known.entry),
             });
         }
-        *known_before = known_before.or(before);
+
+        known.before = known.before.or(before);
         bound(&mut self.known);
         Ok(())
     }

@@ -1,6 +1,4 @@
-//! Log time never decreases, also when the leader changes. It continues from the last entry by the
-//! time that has passed on the leader's own clock since its election
-//! (docs/internals/protocol/sessions.md).
+//! Log time never decreases, even across leader changes (see docs/internals/protocol/sessions.md).
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::log::entry::{Entry, EntryKind};
@@ -16,16 +14,17 @@ pub struct LogTime {
 }
 
 impl LogTime {
-    /// Checks an entry that a node has executed. Only the first execution at each index counts.
+    /// Checks the first execution of an entry.
     ///
     /// # Errors
-    /// The entry's time is before that of an earlier entry.
+    /// Fails if its time is earlier than a previous entry's.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         // The first entry of a term has no time.
         if index <= self.executed || entry.kind == EntryKind::TermStart {
             return Ok(());
         }
         self.executed = index;
+
         let known = *self.time.get_or_insert(entry.time);
         self.time = Some(entry.time.max(known));
         if entry.time < known {

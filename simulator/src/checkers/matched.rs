@@ -1,7 +1,7 @@
-//! A follower acknowledges in a term only entries that the leader of that term has
-//! (docs/internals/protocol/normal-case.md#acknowledgement,
-//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). A wrong
-//! acknowledgement loses a write only if the quorum depends on it, which is rare.
+//! A follower acknowledges only entries that the leader of its term has.
+//!
+//! A wrong acknowledgement loses a write only if the quorum depends on it, which is too rare to
+//! rely on. See docs/internals/protocol/normal-case.md#acknowledgement.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,7 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 use super::recent::bound;
 use super::violation::{Result, Violation};
 
-/// The log of each term's leader, in compact form: for each term in that log, the first known index
-/// and the term.
+/// The log of each term's leader, compressed to the first known index of each term in it.
 #[derive(Debug, Default)]
 pub struct Matched(BTreeMap<Term, Vec<(LogIndex, Term)>>);
 
@@ -26,10 +25,10 @@ impl Matched {
     }
 
     /// Checks that a node may acknowledge `index` to the leader of `term`. `found` is the term of
-    /// the node's own entry at `index`.
+    /// the node's own entry there.
     ///
     /// # Errors
-    /// The leader has a different entry at `index`.
+    /// Fails if the leader has a different entry at `index`.
     pub fn acknowledges(
         &self,
         node: NodeId,
@@ -51,22 +50,22 @@ impl Matched {
         }
     }
 
-    /// Checks that a node in `term` may remove its entry at `index`, which is of the term
-    /// `removed`.
+    /// Checks that a node in `term` may truncate its entry at `index`, whose term is `removed`.
     ///
     /// # Errors
-    /// The leader has that entry, and may have counted this node for it.
+    /// Fails if the leader has that entry, because it may have counted this node for it.
     pub fn removes(&self, node: NodeId, term: Term, (index, removed): (LogIndex, Term)) -> Result {
         if self.term_at(term, index) != Some(removed) {
             return Ok(());
         }
-        let rule = "a follower keeps the entries that its leader has \
-                    (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body, \
+
+        let rule = "a follower must keep the entries that its leader has \
+        (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body, \
                     docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins)";
         Err(Violation::RuleBroken {
             rule,
             node,
-            what: format!("removes entry {index} of term {removed} in term {term}"),
+            what: format!("removed entry {index} of term {removed} while in term {term}"),
         })
     }
 

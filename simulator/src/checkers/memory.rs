@@ -4,10 +4,10 @@ use hovercraft_core::{Limits, Node, NodeId};
 
 use super::violation::{Result, Violation};
 
-/// Checks that `found`, the amount of `what` that a node holds, is at most `limit`.
+/// Checks the amount of `what` that a node holds.
 ///
 /// # Errors
-/// `found` exceeds `limit`.
+/// Fails if `found` exceeds `limit`.
 pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
     if found <= limit {
         Ok(())
@@ -21,15 +21,14 @@ pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> R
     }
 }
 
-/// Checks the peak number of entries that a restarted node held in memory while it read its
-/// journal.
+/// Checks the peak number of entries that a restarted node held in memory while reading its WAL.
 ///
-/// The limit is the largest of three numbers: the normal retention limit, the entries not known to
-/// be committed, and the entries before the first version of the service. One read, an eighth of
-/// the retention limit, is allowed on top.
+/// A node may hold the largest of: the retention limit, the possibly uncommitted entries, and the
+/// entries before the service's first version. One read (an eighth of the retention limit) is
+/// allowed on top.
 ///
 /// # Errors
-/// The peak exceeds the limit.
+/// Fails if the peak exceeds that.
 pub fn restarted(node: &Node, limits: &Limits) -> Result {
     let log = node.consensus().log();
     let commit = node.consensus().commit();
@@ -42,13 +41,14 @@ pub fn restarted(node: &Node, limits: &Limits) -> Result {
     let unversioned = (log.oldest()..=log.last())
         .take_while(|index| log.precedes_version(*index))
         .count();
+
     let limit = retained
         .max(undecided as usize)
         .max(unversioned)
         .saturating_add(retained / 8 + 1);
     within(
         node.me().node(),
-        "log entries during its start",
+        "log entries during startup",
         log.len_peak(),
         limit,
     )

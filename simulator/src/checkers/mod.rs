@@ -1,97 +1,107 @@
-//! Invariants of the protocol, checked at every step of a run: one file for each invariant of
-//! docs/internals/protocol/invariants.md.
+//! Protocol invariants, checked at every step of a run.
 //!
-//! A checker receives plain facts and returns a [`Violation`] or nothing. It never panics and never
-//! decides how to react to a violation. [`Checkers`] passes each fact to the checkers that need it;
-//! [`crate::World`] supplies the facts when they arise.
+//! [`crate::World`] reports what happens to [`Checkers`], which forwards each event to the checkers
+//! that need it. A checker never panics: it returns a [`Violation`] and leaves the reaction to its
+//! caller. The operations of a bundle are checked as if they were separate entries.
 //!
-//! | docs/internals/protocol/invariants.md | invariant | checker |
-//! |---|---|---|
-//! | 1 | at most one leader per term | [`one_leader`] |
-//! | 1 | one vote per node and term; a node's term never decreases | [`votes`] |
-//! | 1, 2 | votes, entries and snapshots are on disk before they are sent or counted | [`persisted`] |
-//! | 1 | log matching | [`log_matching`] |
-//! | 1 | leader completeness | [`leader_completeness`] |
-//! | 1 | a leader has the votes of a majority | [`elected`] |
-//! | 1 | state-machine safety: all nodes execute the same entries in log order | [`same_log`] |
-//! | 1 | nodes execute only committed entries | [`commit_index`], [`verified`] |
-//! | 2 | an entry enters the log with its body; only persisted entries are acknowledged | [`bodies`] |
-//! | 2 | a commit needs a majority that has persisted the entry | [`verified`] |
-//! | 2 | a follower acknowledges only entries of its leader's log | [`matched`] |
-//! | 2 | a follower keeps the entries that its leader has | [`matched`] |
-//! | 2 | a leader counts a follower only for entries that this follower has persisted | [`verified`] |
-//! | 3 | the service decides what is a read; a read runs on its replier only | [`read_only`] |
-//! | 4 | an entry's replier is the same in every log | [`log_matching`] |
-//! | 4 | an entry's replier is the same in every execution | [`same_log`] |
-//! | 5 | a replier has at most B pending entries | [`replier_queue`] |
-//! | 5 | at most P entries are announced and not applied | [`window`] |
-//! | 6 | a follower commits the same entry as all other nodes | [`verified`] |
-//! | 6 | a notice commits at most verified(T) | [`notices`] |
-//! | 7 | the aggregator reports only what it received under its arm id | [`aggregated`] |
-//! | 8 | every operation takes effect at most once | [`at_most_once`] |
-//! | 8 | an operation that its client has abandoned takes no effect | [`fence`] |
-//! | 8 | an entry states what its client has stated | [`stated`] |
-//! | 8 | sessions open, execute, refuse and end as docs/internals/protocol/sessions.md says | [`session_model`] |
-//! | 8 | a request without a session is ordered once while nodes remember it | [`plain_once`] |
-//! | 8 | log time never decreases | [`log_time`] |
-//! | 8 | session tables, cached replies and expiry depend only on the log: hashes | [`same_state`] |
-//! | 8 | the same, for the decisions that they lead to | [`at_most_once`] |
-//! | 9 | all replies to a write are equal, and all that name one entry to a read | [`same_reply`] |
-//! | 9 | clients see a linearizable history (checked after a run) | [`history::linearizability`] |
-//! | 10 | equal logs lead to equal states | [`same_state`] |
-//! | 11 | everything is bounded | [`memory`] |
-//! | 13 | timers fire once, in their order, and never before their time | [`calls`] |
+//! The main invariants are specified in docs/internals/protocol/invariants.md.
 //!
-//! Other sections of protocol.md:
+//! # Consensus
 //!
-//! | § | invariant | checker |
-//! |---|---|---|
-//! | 3.3 | a client reports only the outcomes that its packets justify | [`outcomes`] |
-//! | 3.3, 5.11 | a client's seqs, fences and leases fit its packets | [`session_use`] |
-//! | 3.5 | packet protectors pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
-//! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its timeline | [`calls`] |
-//! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
-//! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
-//! | 4 | no two processes answer each other forever | [`exchanges`] |
-//! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`replies`] |
-//! | 5.8 | the place of a direct read is proposed after the question | [`process::direct_reads`] |
-//! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
-//! | 5.10, 5.11 | the service learns of each session and its end; nodes keep its messages | [`calls`] |
-//! | 5.13 | a local read sees its position, never goes back, and ends in time | [`local_reads`] |
-//! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
-//! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
-//! | 7.5 | a restart loads what was reported as safe | [`durable`] |
-//! | 7.5 | an identity is never reused; a node with a known stale store does not vote | [`identities`] |
-//! | 7.5 | only an operator begins a cluster | [`clusters`] |
-//! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
-//! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
-//! | 7.7 | a node requests votes only after a majority of pre-votes | [`pre_vote`] |
-//! | 7.21 | a replay of an archive gives the state that the cluster had | [`archived`] |
-//! | 9 | a gateway keeps its limit and refuses nothing that it has admitted | [`admission`] |
-//! | 9 | a router uses live workers within their bound, and never idles with work | [`routing`] |
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`one_leader`] | Each term has at most one leader |
+//! | [`votes`] | A node votes once per term, and its term never decreases |
+//! | [`pre_vote`] | A node requests votes only after a majority of pre-votes |
+//! | [`elected`] | A leader was elected by a majority |
+//! | [`log_matching`] | Log matching, including each entry's replier |
+//! | [`leader_completeness`] | A new leader holds every committed entry |
+//! | [`bodies`] | An entry is appended with its body, and acknowledged once persisted |
+//! | [`matched`] | A follower acknowledges only its leader's entries, and keeps them |
+//! | [`verified`] | An entry commits only once a majority has persisted it |
+//! | [`commit_index`] | Nodes execute only committed entries |
+//! | [`notices`] | A notice commits at most verified(T) |
+//! | [`changes`] | Memberships change one step at a time, with overlapping majorities |
+//! | [`epochs`] | Each epoch has one membership, which is announced only once committed |
 //!
-//! The checkers in [`process`] follow one process, by the messages that it receives and sends:
+//! [`elected`], [`pre_vote`] and [`verified`] count majorities in the memberships of the checked
+//! node's log, including both halves of a joint membership. Each incarnation of a node counts as a
+//! different member.
 //!
-//! | § | invariant | checker |
-//! |---|---|---|
-//! | 4 | a message states only what its sender has, and may say | [`process::statements`] |
-//! | 3.3 | a leader continues log time from the last heartbeat | [`process::leader_time`] |
-//! | 5.8 | a direct read runs behind a read index from after its arrival | [`process::direct_reads`] |
-//! | 7.5, 7.13 | a new process waits for PeerHelloAcks, and for its replay | [`process::restart`] |
-//! | 7.5 | a witness stores what it hears, and accepts no stale store | [`process::witness`] |
-//! | 7.6 to 7.11 | a leader proposes only what its acknowledgements permit | [`process::proposals`] |
+//! # Execution
 //!
-//! A checker of executed entries gets each operation of a bundle as an entry of its own.
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`same_log`] | All nodes execute the same entries, with the same repliers, in log order |
+//! | [`same_state`] | Equal logs produce equal states, including the session table |
+//! | [`read_only`] | The service classifies reads, and only the replier executes one |
+//! | [`replies`] | Only the replier answers, with the service's reply, which is cached |
+//! | [`same_reply`] | All replies to a write, or to a read at one entry, are equal |
+//! | [`bundled`] | A node executes exactly the operations in a bundle |
+//! | [`calls`] | The service gets the right timers, session callbacks, time and tokens |
+//! | [`log_time`] | Log time never decreases |
+//! | [`local_reads`] | Local reads are consistent, monotonic and finish in time |
 //!
-//! [`self_check`] lets each core check the invariants of its own data.
+//! # Sessions and clients
 //!
-//! docs/internals/protocol/invariants.md#no-panics-on-network-input (no bytes from the network make
-//! a node panic) has no checker. Every [`crate::NetworkConfig`] can corrupt datagrams, and a panic
-//! ends a run of the [`crate::swarm`] with a verdict of its own.
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`at_most_once`] | An operation takes effect at most once, and equally on all replicas |
+//! | [`plain_once`] | A sessionless request is ordered once while the nodes remember it |
+//! | [`fence`] | An abandoned operation never takes effect |
+//! | [`stated`] | Entries match what clients sent, and direct reads aren't stale |
+//! | [`session_model`] | The session table behaves like a reference model |
+//! | [`session_use`] | A client's seqs, fences and leases are consistent with its packets |
+//! | [`outcomes`] | A client reports only outcomes that its packets justify |
+//! | [`own_fate`] | Each bundled operation keeps its own deadline, kind and outcome |
+//! | [`history::linearizability`] | The client history is linearizable (checked after the run) |
 //!
-//! [`elected`], [`pre_vote`] and [`verified`] count majorities. They use the memberships in the log
-//! of the node under test, and both halves of a joint membership. They count identities, so another
-//! incarnation of a node does not count for it.
+//! # Storage and recovery
+//!
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`persisted`] | Votes, entries and snapshots are on disk before they are sent or counted |
+//! | [`durable`] | A restart loads everything that was reported as durable |
+//! | [`snapshots`] | Snapshots and logs hold the membership and settings of their index |
+//! | [`restored`] | A replica restored from a snapshot behaves like its source |
+//! | [`archived`] | Replaying an archive reproduces the cluster's state |
+//! | [`identities`] | Identities are never reused, and a known stale store doesn't vote |
+//! | [`clusters`] | Only an operator creates a cluster |
+//!
+//! # Network roles
+//!
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`aggregated`] | The aggregator reports only what it received under its arm id |
+//! | [`admission`] | A gateway respects its limit and never rejects what it has admitted |
+//! | [`routing`] | A router uses live workers within their bound, and never idles with work |
+//! | [`sealed`] | Replayed and altered packets are rejected, and nonces never repeat |
+//! | [`exchanges`] | No two processes answer each other forever |
+//!
+//! Panics on network input need no checker, because every [`crate::NetworkConfig`] can corrupt
+//! datagrams and the [`crate::swarm`] reports a panic as a verdict of its own.
+//!
+//! # Limits
+//!
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`replier_queue`] | A replier has at most B pending entries |
+//! | [`window`] | At most P entries are announced but not applied |
+//! | [`memory`] | Every collection is bounded |
+//!
+//! # Single processes
+//!
+//! The checkers in [`process`] follow the messages that one process sends and receives. In
+//! addition, [`self_check`] has each core verify its own data structures.
+//!
+//! | Checker | Invariant |
+//! |---|---|
+//! | [`process::statements`] | A message is justified by its sender's state and role |
+//! | [`process::leader_time`] | A new leader continues log time from the last heartbeat |
+//! | [`process::direct_reads`] | A direct read uses a read index obtained after it arrived |
+//! | [`process::restart`] | A new process waits for PeerHelloAcks and for its replay |
+//! | [`process::witness`] | A witness stores what it hears and rejects stale stores |
+//! | [`process::proposals`] | A leader proposes only what its acknowledgements permit |
 
 pub mod admission;
 pub mod aggregated;
@@ -150,8 +160,8 @@ use bytes::Bytes;
 use hovercraft_admin::start::Startup;
 use hovercraft_core::applier::{Applier, Committed, Effect, Part};
 use hovercraft_core::consensus::Role;
-use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::{Log, LogRecord};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::{SnapshotMeta, StopReason};
 use hovercraft_core::snapshot::SnapshotStoreWork;
@@ -166,7 +176,7 @@ pub use violation::{Operation, Result, Violation};
 
 use crate::probe::{Made, Probe};
 
-/// A function that classifies a request as a read or a write, given the service version in force.
+/// Classifies a request as a read or a write, given the active version.
 pub type Classifier = fn(u32, &[u8]) -> Class;
 
 /// All checkers of a world.
@@ -208,16 +218,24 @@ pub struct Checkers {
     archived: archived::Archived,
     /// See [`WorldConfig::records_states`](crate::WorldConfig::records_states).
     records_states: bool,
-    /// For each node: the number of timer and session callbacks that its service has had so far,
-    /// and the service version in force.
-    callbacks: BTreeMap<NodeId, (u64, u32)>,
-    /// For each node: how far the checkers have scanned its log.
+    /// Each node's service activity as of its last executed operation.
+    callbacks: BTreeMap<NodeId, ServiceActivity>,
     seen: BTreeMap<NodeId, Seen>,
 }
 
+/// Causes other than writes that may change a service's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ServiceActivity {
+    /// Number of timer and session callbacks so far.
+    callbacks: u64,
+    /// The active version. Changing it runs a migration.
+    version: u32,
+}
+
 impl Checkers {
-    /// Creates checkers for a group that starts with the membership `first`. All its nodes share
-    /// `config`, and `classifiers` has the version and the classifier of each program.
+    /// Creates checkers for a group with the initial membership `first`.
+    ///
+    /// All nodes share `config`. `classifiers` holds the version and classifier of each build.
     pub fn new(
         config: &NodeConfig,
         first: &Membership,
@@ -252,8 +270,7 @@ impl Checkers {
             stated: stated::Stated::default(),
             session_model: session_model::SessionModel::default(),
             calls: calls::Calls::default(),
-            // The checker uses half of these limits: clocks may differ, and nodes may receive a
-            // request at different moments.
+            // The checker halves these limits to allow for clock drift and different arrival times.
             plain_once: plain_once::PlainOnce::new(config.limits.plain),
             log_time: log_time::LogTime::default(),
             same_reply: same_reply::SameReply::default(),
@@ -266,17 +283,16 @@ impl Checkers {
         }
     }
 
-    /// Switches the checkers on or off. The simulated world consults them only if `are_on` is set.
+    /// Turns the checkers on or off. It's up to the world to skip them while they are off.
     pub(crate) fn switched(self, are_on: bool) -> Self {
         Self { are_on, ..self }
     }
 
-    /// Lets the checkers look into the services of the nodes.
     pub(crate) fn with_probe(self, probe: Probe) -> Self {
         Self { probe, ..self }
     }
 
-    /// Sets whether the checkers keep the states with which replays of an archive are compared.
+    /// Sets whether to record the states that archive replays are compared with.
     pub(crate) fn recording_states(self, records_states: bool) -> Self {
         Self {
             records_states,
@@ -288,20 +304,21 @@ impl Checkers {
         self.probe
     }
 
-    /// Returns whether the world checks the states, entries and packets of nodes.
     pub(crate) fn are_on(&self) -> bool {
         self.are_on
     }
 
-    /// Records that a process starts as this node. With `remembers`, it has the storage of the
-    /// previous process, so the term and vote of that process still bind it. Otherwise it is a
-    /// different node that only has the same name.
+    /// Records that a new process starts as `member`.
+    ///
+    /// If `remembers` is set, it has the previous process's storage and is bound by its term and
+    /// vote. Otherwise it's a different node under the same name.
     pub fn started(&mut self, member: MemberId, remembers: bool) {
         if remembers {
             self.votes.restarted(member);
         } else {
             self.votes.started(member);
         }
+
         let node = member.node();
         self.pre_vote.started(node);
         self.elected.started(node);
@@ -313,55 +330,47 @@ impl Checkers {
         self.same_state.settled(node, false);
     }
 
-    /// Returns the checker of snapshots.
     pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
         &self.snapshots
     }
 
-    /// Returns the recorded states of this cluster and of those that it has replaced.
+    /// Returns the recorded states of this cluster and its predecessors.
     pub(crate) fn archived(&self) -> &archived::Archived {
         &self.archived
     }
 
-    /// Returns the table that maps each executed operation to its number, which the service sees as
-    /// its index.
     pub(crate) fn numbers(&self) -> &bundled::Numbers {
         &self.numbers
     }
 
-    /// Records the time of the world.
     pub(crate) fn advance(&mut self, now: r2p2::Instant) {
         self.snapshots.advance(now);
     }
 
-    /// Records work that a node gives to its snapshot store.
     pub(crate) fn snapshot_stores(&mut self, work: &SnapshotStoreWork) {
         if let SnapshotStoreWork::Read { id, .. } = work {
             self.snapshots.chunk_read(*id);
         }
     }
 
-    /// Checks a node that gives work to its applier.
     pub(crate) fn gives_work(&self, node: &Node) -> Result {
-        node.diverged_at()
-            .map_or(Ok(()), |_| self.same_state.works_diverged(node.me().node()))
+        if node.diverged_at().is_some() {
+            return self.same_state.check_diverged_work(node.me().node());
+        }
+        Ok(())
     }
 
-    /// Records an entry that is scheduled for parallel execution. Workers may reply to it before
+    /// Records an entry scheduled for parallel execution, because workers may reply to it before
     /// any node has executed it in log order.
-    pub(crate) fn scheduled(
-        &mut self,
-        Committed {
-            index, entry, part, ..
-        }: &Committed,
-    ) {
-        self.same_reply.ordered(entry);
-        if !part.is_last {
-            self.same_reply.precedes_others(*index, entry);
+    pub(crate) fn scheduled(&mut self, operation: &Committed) {
+        self.same_reply.ordered(&operation.entry);
+        if !operation.part.is_last {
+            self.same_reply
+                .precedes_others(operation.index, &operation.entry);
         }
     }
 
-    /// Records that a node executes its log again from the beginning, to skip an entry.
+    /// Records that a node re-executes its log from the start in order to skip an entry.
     pub(crate) fn reset(&mut self, node: NodeId) {
         self.same_log.installed(node, 0);
         self.read_only.started(node);
@@ -372,23 +381,23 @@ impl Checkers {
         self.leader_completeness.term_at(index)
     }
 
-    /// Returns the lowest term of a node that has executed the entry at `index`.
+    /// Returns the lowest term in which any node executed the entry at `index`.
     pub(crate) fn committed_in(&self, index: LogIndex) -> Option<Term> {
         self.leader_completeness.committed_in(index)
     }
 
-    /// Records that the state of a node may differ from that of the others.
+    /// Allows the state of `node` to differ from the other replicas.
     pub fn exempt_state(&mut self, node: NodeId) {
         self.same_state.exempt.insert(node);
     }
 
-    /// Records that an operator has told `node` to take the state of its leader, in a dispute over
-    /// differing state hashes.
+    /// Records that an operator resolved a hash mismatch by telling `node` to adopt its leader's
+    /// state.
     pub(crate) fn defers(&mut self, node: NodeId) {
-        self.same_state.deferring.insert(node);
+        self.same_state.adopting.insert(node);
     }
 
-    /// Checks a node that stops by itself.
+    /// Checks a node that stops of its own accord.
     ///
     /// # Errors
     /// See [`same_state`].
@@ -399,8 +408,10 @@ impl Checkers {
         self.same_state.distrusts(node, changed.index())
     }
 
-    /// Checks the identity that a newly added node stores. Its process may die before the node
-    /// runs, and the next process then takes the identity for an old one.
+    /// Checks the identity that a newly added node stores.
+    ///
+    /// This can't wait until the node runs: the process may die first, and the next one would treat
+    /// the identity as an old one.
     ///
     /// # Errors
     /// See [`epochs`].
@@ -414,10 +425,11 @@ impl Checkers {
     /// # Errors
     /// See [`identities`].
     pub fn starts(&mut self, startup: &Startup) -> Result {
-        // An unreplicated node promises nothing.
+        // An unreplicated node makes no promises.
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
+
         if !startup.is_stored {
             self.epochs
                 .joined(startup.identity.member.node(), &startup.identity.membership)?;
@@ -425,13 +437,13 @@ impl Checkers {
         self.identities.starts(startup)
     }
 
-    /// Returns the checker of identities, to tell it what has happened to the files of a node.
     pub(crate) fn identities(&mut self) -> &mut identities::Identities {
         &mut self.identities
     }
 
-    /// Returns the newest membership that any node has known to be committed, if the checkers are
-    /// on. No running node need know that: a commit index does not survive a restart.
+    /// Returns the newest membership that any node has seen committed, if the checkers are on.
+    ///
+    /// No running node may be aware of it, because the commit index doesn't survive a restart.
     pub(crate) fn newest_membership(&self) -> &Membership {
         self.epochs.newest()
     }
@@ -441,8 +453,8 @@ impl Checkers {
         self.stated.executed()
     }
 
-    /// Continues with `new` checkers, because a cluster from a backup at `index` replaces
-    /// `cluster`. Returns the checkers of the replaced cluster.
+    /// Switches to `new` checkers after `cluster` was restored from a backup at `index`, and
+    /// returns the old ones.
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
         new.archived = std::mem::take(&mut self.archived);
@@ -452,26 +464,30 @@ impl Checkers {
         std::mem::replace(self, new)
     }
 
-    /// Records the first membership of a cluster that has replaced another one.
+    /// Records the initial membership of a restored cluster.
     pub(crate) fn restored_with(&mut self, first: &Membership) {
         self.epochs = epochs::Epochs::new(first);
     }
 
-    /// Continues with `new` checkers, because a recovery makes `survivor` the only member of a new
-    /// cluster. Returns the checkers of the replaced cluster.
+    /// Switches to `new` checkers after a recovery made `survivor` the sole member of a new
+    /// cluster, and returns the old ones.
     pub(crate) fn recover(&mut self, new: Self, survivor: &Node, applier: &Applier) -> Self {
         let id = survivor.me().node();
         let consensus = survivor.consensus();
         let mut old = self.restore(new, survivor.cluster(), consensus.commit());
+
         self.session_model = session_model::SessionModel::after(consensus.log().last());
         self.same_log.installed(id, applier.applied());
-        // The new cluster has the memberships of the old one in its log.
+
+        // The new cluster's log still contains the old memberships.
         self.epochs = old.epochs.clone();
         std::mem::swap(&mut self.snapshots, &mut old.snapshots);
         self.snapshots.continue_from(applier.applied());
-        // The survivor may still lead, or campaign, with the votes of the lost nodes.
+
+        // The survivor may still lead or campaign with votes from the lost nodes.
         self.seen.entry(id).or_default().led = old.seen.get(&id).map_or(0, |seen| seen.led);
         std::mem::swap(&mut self.pre_vote, &mut old.pre_vote);
+
         old
     }
 
@@ -480,9 +496,10 @@ impl Checkers {
         let from = envelope.from;
         match message {
             Message::AppendAck(ack) => self.replier_queue.reported(to, from.node(), ack.applied),
-            Message::AggCommit(said) => {
-                for of in &said.members {
-                    self.replier_queue.reported(to, of.id.node(), of.applied);
+            Message::AggCommit(commit) => {
+                for member in &commit.members {
+                    self.replier_queue
+                        .reported(to, member.id.node(), member.applied);
                 }
             }
             Message::VoteReply(reply) if reply.pre && !reply.reject => {
@@ -506,6 +523,7 @@ impl Checkers {
         let me = node.me();
         let term = envelope.term;
         let id = me.node();
+
         match message {
             Message::Members(membership) => self.epochs.told(id, membership),
             Message::Arm(arm) => {
@@ -514,20 +532,18 @@ impl Checkers {
                 self.aggregated
                     .requests_arming(id, arm, membership, committed)
             }
-            // An acknowledgement of an earlier term refers to a log that may have been replaced
-            // since.
+            // An acknowledgement from an earlier term may refer to a log that has since been
+            // replaced.
             Message::AppendAck(ack) if term == node.consensus().term() => {
-                self.matched.acknowledges(
-                    id,
-                    term,
-                    ack.matched,
-                    node.consensus().log().term_at(ack.matched),
-                )?;
-                bodies::acknowledged(id, ack.matched, node.consensus().persisted())
+                let consensus = node.consensus();
+                let matched_term = consensus.log().term_at(ack.matched);
+                self.matched
+                    .acknowledges(id, term, ack.matched, matched_term)?;
+                bodies::acknowledged(id, ack.matched, consensus.persisted())
             }
             Message::Vote(vote) if !vote.pre => {
                 self.votes.votes(me, term, id)?;
-                let memberships = possible(node);
+                let memberships = possible_memberships(node);
                 if vote.transfer {
                     Ok(())
                 } else {
@@ -544,8 +560,8 @@ impl Checkers {
         }
     }
 
-    /// Returns whether [`Checkers::sent`] and [`Checkers::received`] need messages of the kind
-    /// `what`, a name from [`crate::Flight::what`]. Other messages need not be parsed.
+    /// Returns whether [`Checkers::sent`] and [`Checkers::received`] need messages of this
+    /// [kind](crate::Flight::what). Others need not be parsed.
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
@@ -553,7 +569,7 @@ impl Checkers {
         )
     }
 
-    /// Records that an attacker sends a recorded packet from the address `from`.
+    /// Records that an attacker replays a packet with the source address `from`.
     pub fn attacker_sends(&mut self, from: Address, packet: &Bytes) {
         self.stated.replayed(from, packet);
     }
@@ -565,7 +581,7 @@ impl Checkers {
         }
     }
 
-    /// Records that a process starts as this aggregator.
+    /// Records that a new process starts as aggregator `number`.
     pub fn aggregator_started(&mut self, number: u16) {
         self.aggregated.started(number);
     }
@@ -596,83 +612,32 @@ impl Checkers {
         effect: Effect,
         applier: &Applier,
     ) -> Result {
+        let id = node.me().node();
         let Committed {
             index,
             ref entry,
-            ref body,
             part,
             ..
         } = *operation;
-        let id = node.me().node();
         let place = (index, part.position);
-        self.scan_log(node)?;
-        self.same_log.applied(id, (index, part), entry)?;
-        let consensus = node.consensus();
-        let sessions = applier.sessions();
-        consensus.log().get(index).map_or(Ok(()), |record| {
-            bundled::is_of_record(id, operation, record)
-        })?;
-        if part != Part::WHOLE {
-            self.numbers.applied(operation);
-            self.check_class(
-                (id, index),
-                entry,
-                body,
-                applier.settings().service_version(),
-            )?;
-        }
-        if let Some(term) = consensus.log().term_at(index) {
-            // Check the commit index first: entries before it may be of earlier terms.
-            for index in [consensus.commit(), index] {
-                let log = consensus.log();
-                self.verified
-                    .commits(id, consensus.term(), index, from(log, index), |index| {
-                        log.term_at(index)
-                    })?;
-            }
-            self.leader_completeness
-                .committed(id, index, term, node.consensus().term())?;
-        }
-        let hash = applier.service().state_hash();
-        // Timers and callbacks of sessions may change the state at any entry, and so does a
-        // migration.
-        let counters = applier.counters();
-        let callbacks = counters.timers_fired + counters.sessions_opened + counters.sessions_ended;
-        let callbacks = (callbacks, applier.settings().service_version());
-        if self.callbacks.insert(id, callbacks) != Some(callbacks) {
-            self.read_only.started(id);
-        }
-        self.read_only.applied(id, index, entry, effect, hash)?;
-        quota::applied(node, operation, effect, applier)?;
-        if effect == Effect::Wrote && entry.request.only_reads {
-            return Err(Violation::RightsExceeded {
-                index,
-                what: "an executed write of a key that permits only reads",
-            });
-        }
+
+        self.check_against_log(node, operation, applier)?;
+        self.check_effect(node, operation, effect, applier)?;
         self.at_most_once.applied(id, place, entry, effect)?;
         self.stated.applied(index, entry)?;
         self.fence.applied(place, entry, effect)?;
+        self.check_sessions(node, operation, effect, applier)?;
 
-        self.session_model.start_with(&applier.settings().service);
-        // The session of a skipped write keeps an error as its reply.
-        let is_skipped = effect == Effect::Skipped
-            && consensus
-                .log()
-                .settings()
-                .skip(index)
-                .covers(Skip::operation(part.position));
-        let in_session = if is_skipped { Effect::Wrote } else { effect };
-        self.session_model
-            .applied(sessions.limits(), place, (entry, body), in_session)?;
-        self.session_model.compare(place, entry, sessions)?;
-        // Without a log, nodes do not remember sessionless requests.
+        // Without a log, nodes don't remember sessionless requests.
         if self.mode != Mode::Unreplicated && part.is_last {
             self.plain_once.applied(index, entry)?;
-            self.snapshots.applied(node, (entry, body), applier)?;
+            self.snapshots
+                .applied(node, (entry, &operation.body), applier)?;
         }
         self.log_time.applied(index, entry)?;
         self.scheduled(operation);
+
+        let sessions = applier.sessions();
         let limits = sessions.limits();
         memory::within(id, "sessions", sessions.len(), limits.sessions_max)?;
         memory::within(
@@ -681,18 +646,135 @@ impl Checkers {
             sessions.cached_bytes(),
             limits.cache_bytes_max,
         )?;
+
         if index.is_multiple_of(self_check::EVERY) {
             self_check::applier(id, applier)?;
         }
         if part.is_last {
-            self.check_hash(id, index, applier)
-        } else {
-            Ok(())
+            self.check_hash(id, index, applier)?;
         }
+        Ok(())
     }
 
-    /// Records the state after an operation, if it completes its entry and the world has an
-    /// archiver.
+    /// Checks that an executed operation is committed and matches the log.
+    fn check_against_log(
+        &mut self,
+        node: &Node,
+        operation: &Committed,
+        applier: &Applier,
+    ) -> Result {
+        let id = node.me().node();
+        let Committed {
+            index,
+            ref entry,
+            ref body,
+            part,
+            ..
+        } = *operation;
+        let consensus = node.consensus();
+        let log = consensus.log();
+
+        self.scan_log(node)?;
+        self.same_log.applied(id, (index, part), entry)?;
+        if let Some(record) = log.get(index) {
+            bundled::check_record(id, operation, record)?;
+        }
+        if part != Part::WHOLE {
+            self.numbers.applied(operation);
+            let version = applier.settings().service_version();
+            self.check_class(id, index, entry, body, version)?;
+        }
+
+        let Some(term) = log.term_at(index) else {
+            return Ok(());
+        };
+        // Check the commit index first, because the entries before it may be from earlier terms.
+        self.check_commit(node, consensus.commit())?;
+        self.check_commit(node, index)?;
+        self.leader_completeness
+            .committed(id, index, term, consensus.term())
+    }
+
+    /// Checks that `node` may regard `index` as committed.
+    fn check_commit(&mut self, node: &Node, index: LogIndex) -> Result {
+        let consensus = node.consensus();
+        let log = consensus.log();
+        self.verified.commits(
+            node.me().node(),
+            consensus.term(),
+            index,
+            memberships_from(log, index),
+            |index| log.term_at(index),
+        )
+    }
+
+    /// Checks that an operation was allowed to have `effect`.
+    fn check_effect(
+        &mut self,
+        node: &Node,
+        operation: &Committed,
+        effect: Effect,
+        applier: &Applier,
+    ) -> Result {
+        let id = node.me().node();
+        let Committed {
+            index, ref entry, ..
+        } = *operation;
+        let hash = applier.service().state_hash();
+
+        // Timers, session callbacks and migrations may change the state at any entry, even a read.
+        let counters = applier.counters();
+        let activity = ServiceActivity {
+            callbacks: counters.timers_fired + counters.sessions_opened + counters.sessions_ended,
+            version: applier.settings().service_version(),
+        };
+        if self.callbacks.insert(id, activity) != Some(activity) {
+            self.read_only.started(id);
+        }
+        self.read_only.applied(id, index, entry, effect, hash)?;
+
+        quota::applied(node, operation, effect, applier)?;
+        if effect == Effect::Wrote && entry.request.only_reads {
+            return Err(Violation::RightsExceeded {
+                index,
+                what: "an executed write from a read-only key",
+            });
+        }
+        Ok(())
+    }
+
+    /// Applies an operation to the session model and compares the result with the applier's
+    /// sessions.
+    fn check_sessions(
+        &mut self,
+        node: &Node,
+        operation: &Committed,
+        effect: Effect,
+        applier: &Applier,
+    ) -> Result {
+        let Committed {
+            index,
+            ref entry,
+            ref body,
+            part,
+            ..
+        } = *operation;
+        let place = (index, part.position);
+        let sessions = applier.sessions();
+        self.session_model.start_with(&applier.settings().service);
+
+        // A skipped write counts as executed, because its session caches an error as the reply.
+        let settings = node.consensus().log().settings();
+        let is_skipped = effect == Effect::Skipped
+            && settings.skip(index).covers(Skip::operation(part.position));
+        let effect = if is_skipped { Effect::Wrote } else { effect };
+
+        self.session_model
+            .applied(sessions.limits(), place, (entry, body), effect)?;
+        self.session_model.compare(place, entry, sessions)
+    }
+
+    /// Records the state after the last operation of an entry, if the world has an archiver.
     pub(crate) fn record_state(
         &mut self,
         node: &Node,
@@ -706,8 +788,8 @@ impl Checkers {
         }
     }
 
-    /// Checks the backup that a replay of the archive of `cluster` has written. It has the metadata
-    /// `meta`, and `applier` has loaded it.
+    /// Checks a backup produced by replaying the archive of `cluster`, once `applier` has loaded
+    /// it.
     pub(crate) fn replayed(
         &self,
         cluster: ClusterId,
@@ -718,8 +800,7 @@ impl Checkers {
         self.archived.loaded(cluster, meta, applier, is_damaged)
     }
 
-    /// Checks the `calls` of the service for an operation that [`applied`](Self::applied) has just
-    /// checked.
+    /// Checks the service calls caused by an operation. Must follow [`applied`](Self::applied).
     pub(crate) fn called(
         &mut self,
         node: &Node,
@@ -727,16 +808,13 @@ impl Checkers {
         calls: &[Made],
         applier: &mut Applier,
     ) -> Result {
-        // Without a log, each process has entries of its own.
+        // Without a log, each process has its own entries.
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
-        let skips_callbacks = node
-            .consensus()
-            .log()
-            .settings()
-            .skip(operation.index)
-            .covers(Skip::CALLBACKS);
+
+        let settings = node.consensus().log().settings();
+        let skips_callbacks = settings.skip(operation.index).covers(Skip::CALLBACKS);
         let apply_report = applier.apply_report();
         let execution = calls::Execution {
             operation,
@@ -749,10 +827,11 @@ impl Checkers {
         self.calls.applied(&execution, &self.session_model)
     }
 
-    /// Checks the read-only flag of an entry or an operation, while `version` is in force.
+    /// Checks the read-only flag of an entry or operation under the active `version`.
     fn check_class(
         &self,
-        (id, index): (NodeId, LogIndex),
+        id: NodeId,
+        index: LogIndex,
         entry: &Entry,
         body: &[u8],
         version: u32,
@@ -767,18 +846,18 @@ impl Checkers {
             }
             None => classify(version, body),
         };
-        // An old program takes a read that it cannot decode for a write.
-        let programs = self
-            .classifiers
+
+        // An older build classifies a read that it can't decode as a write, so one matching build
+        // is enough.
+        self.classifiers
             .iter()
-            .filter(|(program, _)| *program >= version);
-        programs
+            .filter(|(build, _)| *build >= version)
             .map(|(_, classify)| read_only::marked(id, index, entry, class(classify)))
             .reduce(Result::or)
             .unwrap_or(Ok(()))
     }
 
-    /// Checks a node that has replaced its state with a snapshot of everything up to `index`.
+    /// Checks a node that has installed a snapshot at `index`.
     pub fn installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
         let id = node.me().node();
         self_check::applier(id, applier)?;
@@ -789,7 +868,7 @@ impl Checkers {
         self.check_hash(id, index, applier)
     }
 
-    /// Checks an applier that has loaded the backup which `node` has taken at `index`.
+    /// Checks an applier that has loaded the backup taken by `node` at `index`.
     pub(crate) fn loaded_backup(
         &mut self,
         node: NodeId,
@@ -805,14 +884,13 @@ impl Checkers {
             self.same_state.damaged(id);
             return Ok(());
         }
-        self.same_state.applied(
-            (id, applier.service().version()),
-            index,
-            same_state::hash_of(applier),
-        )
+
+        let version = applier.service().version();
+        self.same_state
+            .applied((id, version), index, same_state::hash_of(applier))
     }
 
-    /// Checks a node that answers a read that has no log entry of its own.
+    /// Checks a node that answers a direct read.
     pub(crate) fn read_directly(
         &mut self,
         node: &Node,
@@ -824,31 +902,28 @@ impl Checkers {
             request: *request,
             ..Entry::term_start()
         });
-        self.stated.reads(
-            node.me().node(),
-            (node.consensus().log().term_at(applied), applied),
-            request,
-        )
+
+        let term = node.consensus().log().term_at(applied);
+        self.stated
+            .reads(node.me().node(), (term, applied), request)
     }
 }
 
-/// Returns the memberships in a log from `index` on.
-fn from(log: &Log, index: LogIndex) -> impl Iterator<Item = &Membership> {
+fn memberships_from(log: &Log, index: LogIndex) -> impl Iterator<Item = &Membership> {
     log.memberships_from(index)
         .map(|(_, membership)| membership)
 }
 
-/// Returns the memberships that may be in force for a node: the latest that it knows to be
-/// committed, and all later ones.
-fn possible(node: &Node) -> impl Iterator<Item = &Membership> {
+/// Returns the memberships that a node may be acting on: its last committed one and all later ones.
+fn possible_memberships(node: &Node) -> impl Iterator<Item = &Membership> {
     let consensus = node.consensus();
-    from(consensus.log(), consensus.commit())
+    memberships_from(consensus.log(), consensus.commit())
 }
 
 #[cfg(test)]
 mod samples;
 
-/// How far the checkers have scanned a node's log, and the node's state at the last check.
+/// A node's state as of the last check.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     last: LogIndex,
@@ -856,95 +931,101 @@ struct Seen {
     persisted: LogIndex,
     /// Last term in which the node was seen as leader.
     led: Term,
-    /// Index of the last membership that the node has proposed. `committed` is the index of the
-    /// last one that it has committed.
+    /// Index of the last membership that the node proposed.
     proposed: LogIndex,
+    /// Index of the last membership that the node committed.
     committed: LogIndex,
-    /// Commit index at the last check, with the term of its entry.
+    /// The commit index and the term of its entry.
     commit: (LogIndex, Option<Term>),
-    /// The state at the last check. Most steps do not change it.
     summary: Option<Summary>,
 }
 
-/// A node's role, vote, terms and indices. [`Checkers::acted`] skips most of its checks while they
-/// are unchanged.
-type Summary = (Role, Option<MemberId>, [u64; 8]);
-
-fn summary(node: &Node) -> Summary {
-    let consensus = node.consensus();
-    let log = node.consensus().log();
-    let term = consensus.term();
-    let commit = consensus.commit();
-    let persisted = consensus.persisted();
-    let last = log.last();
-    let last_term = log.term_at(log.last()).unwrap_or(0);
-    let numbers = [
-        term,
-        commit,
-        persisted,
-        node.applied(),
-        log.first(),
-        last,
-        last_term,
-        log.membership_since(),
-    ];
-    (consensus.role(), consensus.hard_state().vote, numbers)
+/// The part of a node's state that must change for [`Checkers::acted`] to run most of its checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Summary {
+    role: Role,
+    vote: Option<MemberId>,
+    term: Term,
+    commit: LogIndex,
+    persisted: LogIndex,
+    applied: LogIndex,
+    first: LogIndex,
+    last: LogIndex,
+    last_term: Term,
+    membership_since: LogIndex,
 }
 
-/// Reads the state of a node after each step, and passes the new facts to the checkers.
+impl Summary {
+    fn of(node: &Node) -> Self {
+        let consensus = node.consensus();
+        let log = consensus.log();
+        Self {
+            role: consensus.role(),
+            vote: consensus.hard_state().vote,
+            term: consensus.term(),
+            commit: consensus.commit(),
+            persisted: consensus.persisted(),
+            applied: node.applied(),
+            first: log.first(),
+            last: log.last(),
+            last_term: log.term_at(log.last()).unwrap_or(0),
+            membership_since: log.membership_since(),
+        }
+    }
+}
+
+/// Checks that inspect a node's state after each step.
 impl Checkers {
-    /// Checks a node that has finished its current work, or has crashed in the middle of it.
+    /// Checks a node that has finished its current work or crashed partway through it.
     pub fn acted(&mut self, node: &Node) -> Result {
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
+
         let me = node.me();
-        let consensus = node.consensus();
         let id = me.node();
-        node.diverged_at()
-            .map_or(Ok(()), |index| self.same_state.distrusts(id, index))?;
+        let consensus = node.consensus();
+        if let Some(index) = node.diverged_at() {
+            self.same_state.distrusts(id, index)?;
+        }
         if consensus.is_leader() {
             self.check_followers(node)?;
         }
-        let summary = summary(node);
+
+        // Fast path: most steps change nothing that the remaining checks look at.
+        let summary = Summary::of(node);
         if self.seen.entry(id).or_default().summary.replace(summary) == Some(summary) {
             return Ok(());
         }
+
+        let term = consensus.term();
         let leads = consensus.role() == Role::Leader;
-        self.votes.enters_term(me, consensus.term())?;
+        self.votes.enters_term(me, term)?;
         if leads {
-            self.one_leader.leads(me, consensus.term())?;
+            self.one_leader.leads(me, term)?;
         }
         if consensus.role() == Role::Candidate && consensus.hard_state().vote == Some(me) {
             self.pre_vote
-                .becomes_candidate(id, consensus.term(), possible(node));
+                .becomes_candidate(id, term, possible_memberships(node));
         }
-        let began_to_lead = {
-            let seen = self.seen.entry(id).or_default();
-            leads && std::mem::replace(&mut seen.led, consensus.term()) != consensus.term()
-        };
+        let seen = self.seen.entry(id).or_default();
+        let is_new_leader = leads && std::mem::replace(&mut seen.led, term) != term;
+
         self.scan_log(node)?;
         let commit = consensus.commit();
         let log = consensus.log();
         self.commit_index
             .check(id, commit, node.applied(), log.last())?;
+
         let committed = (commit, log.term_at(commit));
-        if std::mem::replace(&mut self.seen.entry(id).or_default().commit, committed) != committed {
-            self.verified
-                .commits(id, consensus.term(), commit, from(log, commit), |index| {
-                    log.term_at(index)
-                })?;
+        let seen = self.seen.entry(id).or_default();
+        if std::mem::replace(&mut seen.commit, committed) != committed {
+            self.check_commit(node, commit)?;
         }
         self.scan_memberships(node)?;
-        if began_to_lead {
-            let entries = (log.first() - 1..=log.last())
-                .filter_map(|index| Some((index, log.term_at(index)?)));
-            self.matched.leads(consensus.term(), entries);
-            self.elected.leads(me, consensus.term(), possible(node))?;
-            self.leader_completeness
-                .leads(id, consensus.term(), log.first(), |index| {
-                    log.term_at(index)
-                })?;
+
+        if is_new_leader {
+            self.check_new_leader(node)?;
         }
         if leads {
             self.check_queues(node)?;
@@ -952,8 +1033,20 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks that the queues of a node are within their limits after it has finished its current
-    /// work.
+    fn check_new_leader(&mut self, node: &Node) -> Result {
+        let me = node.me();
+        let term = node.consensus().term();
+        let log = node.consensus().log();
+
+        let entries =
+            (log.first() - 1..=log.last()).filter_map(|index| Some((index, log.term_at(index)?)));
+        self.matched.leads(term, entries);
+        self.elected.leads(me, term, possible_memberships(node))?;
+        self.leader_completeness
+            .leads(me.node(), term, log.first(), |index| log.term_at(index))
+    }
+
+    /// Checks that an idle node's queues are within their limits.
     pub fn settled(&mut self, node: &Node) -> Result {
         self.same_state
             .settled(node.me().node(), node.diverged_at().is_some());
@@ -964,19 +1057,14 @@ impl Checkers {
         }
     }
 
-    /// Checks a leader's match indices above its commit index: each follower must have persisted
-    /// that entry.
+    /// Checks that followers have persisted the uncommitted entries that their leader counts them
+    /// for.
     fn check_followers(&self, node: &Node) -> Result {
         let consensus = node.consensus();
-        for &follower in consensus
-            .membership()
-            .members
-            .keys()
-            .filter(|id| **id != node.me())
-        {
-            if let Some((index, _)) = consensus
-                .peer(follower)
-                .filter(|(index, _)| *index > consensus.commit())
+        let members = consensus.membership().members.keys();
+        for &follower in members.filter(|id| **id != node.me()) {
+            if let Some((index, _)) = consensus.peer(follower)
+                && index > consensus.commit()
                 && let Some(term) = self.matched.term_at(consensus.term(), index)
             {
                 self.verified
@@ -992,6 +1080,7 @@ impl Checkers {
         let consensus = node.consensus();
         let log = consensus.log();
         let persisted = consensus.persisted();
+
         let seen = self.seen.entry(id).or_default();
         let unchanged = log.last() >= seen.last
             && log
@@ -1001,6 +1090,7 @@ impl Checkers {
             self.matched
                 .removes(id, consensus.term(), (seen.last, seen.last_term))?;
         }
+
         let after = |index: LogIndex| {
             if unchanged {
                 (index + 1).max(log.first())
@@ -1016,47 +1106,43 @@ impl Checkers {
             persisted,
             ..*seen
         };
+
         for index in from..=log.last() {
-            let Some(record) = log.get(index) else {
-                continue;
-            };
-            self.log_matching.holds(
-                id,
-                index,
-                record.term,
-                log.term_at(index - 1),
-                &record.entry,
-            )?;
-            bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
-            self.snapshots.holds(&record.entry);
-            self.stated.holds(record.term, index);
-            if record.entry.is_request()
-                && log
-                    .settings_at(index)
-                    .revoked
-                    .contains(&record.entry.request.key)
-            {
-                return Err(Violation::RightsExceeded {
-                    index,
-                    what: "a request of a revoked key",
-                });
-            }
-            self.check_class(
-                (id, index),
-                &record.entry,
-                &record.body,
-                log.settings_at(index).service_version(),
-            )?;
-            if record.entry.kind == EntryKind::Membership
-                && log.membership_at(index).was_removed(node.me())
-            {
-                return Err(Violation::OwnRemovalStored { node: id, index });
+            if let Some(record) = log.get(index) {
+                self.check_record(node, index, record)?;
             }
         }
+
         for index in persisted_from..=persisted {
             if let Some(term) = log.term_at(index) {
                 self.verified.persisted(node.me(), index, term);
             }
+        }
+        Ok(())
+    }
+
+    fn check_record(&mut self, node: &Node, index: LogIndex, record: &LogRecord) -> Result {
+        let id = node.me().node();
+        let log = node.consensus().log();
+        let entry = &record.entry;
+
+        self.log_matching
+            .holds(id, index, record.term, log.term_at(index - 1), entry)?;
+        bodies::holds(&self.digest_key, id, index, entry, &record.body)?;
+        self.snapshots.holds(entry);
+        self.stated.holds(record.term, index);
+
+        let settings = log.settings_at(index);
+        if entry.is_request() && settings.revoked.contains(&entry.request.key) {
+            return Err(Violation::RightsExceeded {
+                index,
+                what: "a request from a revoked key",
+            });
+        }
+        self.check_class(id, index, entry, &record.body, settings.service_version())?;
+
+        if entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
+            return Err(Violation::OwnRemovalStored { node: id, index });
         }
         Ok(())
     }
@@ -1069,16 +1155,19 @@ impl Checkers {
         let commit = consensus.commit();
         let term = consensus.term();
         let seen = self.seen.entry(id).or_default();
+
         let since = log.membership_since();
-        let is_one = |index| {
+        let is_membership = |index| {
             log.get(index)
                 .is_some_and(|record| record.entry.kind == EntryKind::Membership)
         };
-        changes::check_in_force(id, since, (log.first(), log.last()), is_one)?;
+        changes::check_active(id, since, (log.first(), log.last()), is_membership)?;
+
         let leads = consensus.role() == Role::Leader;
         if since <= seen.committed && (!leads || since <= seen.proposed) {
             return Ok(());
         }
+
         let mut before = None;
         for (at, membership) in log.memberships_from(seen.committed.min(seen.proposed)) {
             if at <= commit && at >= seen.committed {
@@ -1100,6 +1189,7 @@ impl Checkers {
             }
             before = Some((at, membership));
         }
+
         if leads {
             seen.proposed = since;
         }
@@ -1113,7 +1203,8 @@ impl Checkers {
         let log = consensus.log();
         self.replier_queue.reported(id, id, node.applied());
         self.replier_queue.leads(id, term);
-        let mut from = self.replier_queue.looked_at(id);
+
+        let mut from = self.replier_queue.scanned(id);
         if from == 0 {
             from = log.last();
             while from > 0 && log.get(from).is_some_and(|record| record.term == term) {
@@ -1124,13 +1215,15 @@ impl Checkers {
             let Some(record) = log.get(index) else {
                 continue;
             };
-            let announced = record.entry.is_request();
-            self.replier_queue.announced(
-                id,
-                index,
-                announced.then_some((record.entry.replier, record.entry.request.operations())),
-            );
+            let entry = &record.entry;
+            let request = if entry.is_request() {
+                Some((entry.replier, entry.request.operations()))
+            } else {
+                None
+            };
+            self.replier_queue.announced(id, index, request);
         }
+
         let members = log.membership();
         self.replier_queue.retain_repliers(id, |node| {
             members.incoming().any(|member| member.node() == node)
@@ -1139,6 +1232,7 @@ impl Checkers {
             self.replier_queue
                 .check(id, self.limits.replier_queue_max)?;
         }
+
         let first = self.replier_queue.first(id);
         let is_request = |index| {
             log.get(index)
@@ -1159,14 +1253,15 @@ impl Checkers {
         let id = node.me().node();
         let log = node.consensus().log();
         let limits = &self.limits;
-        // A node without a journal keeps more entries for nodes that receive a snapshot.
+
+        // Without a WAL, a node retains extra entries for peers that are receiving a snapshot.
         let held = if self.is_durable {
             0
         } else {
             limits.snapshots.hold_entries_max
         };
         let ahead = log.last() - node.applied().min(log.last());
-        // No snapshot can replace the entries before the first version of the service.
+        // Entries before the service's first version can't be compacted.
         let early = if log.may_compact(node.applied()) {
             0
         } else {
@@ -1174,9 +1269,9 @@ impl Checkers {
         };
         let kept = limits.retention.entries_max.max(held).max(early);
         memory::within(id, "log entries", log.len(), kept + ahead as usize)?;
-        // Two things may exceed the bound. Bodies return from a replaced part of the log, by as
-        // many as that part held. Fetched bodies that entries wait for are kept, by as many as may
-        // be held back.
+
+        // The limit may be exceeded by bodies returned from a truncated log suffix, and by fetched
+        // bodies that entries are waiting for.
         let counters = node.counters();
         let returned = (counters.entries_replaced + counters.bodies_fetched) as usize;
         let unordered_max = limits.unordered.count_max + returned;
@@ -1195,7 +1290,10 @@ impl Checkers {
                 limits.unordered.bytes_max,
             )?;
         }
-        node.queues()
-            .try_for_each(|queue| memory::within(id, queue.what, queue.len, queue.max))
+
+        for queue in node.queues() {
+            memory::within(id, queue.what, queue.len, queue.max)?;
+        }
+        Ok(())
     }
 }

@@ -1,18 +1,15 @@
-//! Checks the effect of a notice, a message with a commit index but no entries
-//! (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). It may commit only
-//! up to verified(T), the highest index that the follower has accepted by an Append of this term.
-//! It must not raise that index.
+//! A notice commits only up to verified(T), and never raises it.
 //!
-//! A mistake here commits a wrong entry only if the follower's log diverges just then, which is
-//! rare. So this checker compares the follower's state before and after each notice.
+//! A bug here commits a wrong entry only if the follower's log happens to diverge at that moment.
+//! That's rare, so this checker compares the follower's state before and after every notice. See
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
 
 use hovercraft_core::consensus::{Consensus, Role};
 use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// A follower's term, its commit index, and the index up to which it has verified its log against
-/// the leader's.
+/// A follower's term, commit index and verified(T).
 #[derive(Clone, Copy, Debug)]
 pub struct Knowledge {
     term: Term,
@@ -21,26 +18,29 @@ pub struct Knowledge {
 }
 
 impl Knowledge {
-    /// Returns the state of a node before or after a message of the kind `what`. `None` if the node
-    /// is the leader, or if the message is not a heartbeat, commit notice, ReadRound or AggCommit.
+    /// Captures a follower's state around a message of kind `what`. Returns `None` for a leader, or
+    /// if the message isn't a notice.
     pub fn at(what: &str, consensus: &Consensus) -> Option<Self> {
-        (matches!(
+        let is_notice = matches!(
             what,
             "heartbeat" | "commit_notice" | "read_round" | "agg_commit"
-        ) && consensus.role() != Role::Leader)
-            .then(|| Self {
-                term: consensus.term(),
-                verified: consensus.verified(),
-                commit: consensus.commit(),
-            })
+        );
+        if !is_notice || consensus.role() == Role::Leader {
+            return None;
+        }
+
+        Some(Self {
+            term: consensus.term(),
+            verified: consensus.verified(),
+            commit: consensus.commit(),
+        })
     }
 }
 
-/// Checks the effect of a notice (a message with a commit index but no entries), from the
-/// follower's state `before` and `after` it.
+/// Compares a follower's state `before` and `after` a notice.
 ///
 /// # Errors
-/// The node relies on an entry that it has not compared with the log of this term's leader.
+/// Fails if the node now relies on an entry that it hasn't verified with this term's leader.
 pub fn check(node: NodeId, before: Knowledge, after: Knowledge) -> Result {
     let verified = if before.term == after.term {
         before.verified
@@ -50,6 +50,7 @@ pub fn check(node: NodeId, before: Knowledge, after: Knowledge) -> Result {
     if after.verified <= verified && after.commit <= before.commit.max(verified) {
         return Ok(());
     }
+
     Err(Violation::BeyondVerified {
         node,
         term: after.term,

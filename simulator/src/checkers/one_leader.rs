@@ -1,5 +1,6 @@
-//! Raft's election safety: at most one leader per term
-//! (docs/internals/protocol/invariants.md#rafts-guarantees).
+//! Raft's election safety: at most one leader per term.
+//!
+//! See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ impl OneLeader {
     /// Records that a node considers itself the leader of a term.
     ///
     /// # Errors
-    /// Another node has led this term.
+    /// Fails if another node has led this term.
     pub fn leads(&mut self, node: MemberId, term: Term) -> Result {
         let first = *self.leaders.entry(term).or_insert(node);
         bound(&mut self.leaders);

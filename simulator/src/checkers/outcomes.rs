@@ -1,13 +1,14 @@
-//! A client reports only the outcomes that its packets justify
-//! (docs/internals/protocol/wire.md#multi-packet-messages to docs/internals/protocol/keys.md).
+//! A client reports only outcomes that its packets justify.
 //!
-//! - An outcome that a node decides is that of the datagram that has just arrived. This datagram
-//!   names the operation and its cluster.
-//! - A reply of one packet ends its operation at once.
-//! - An operation that was sent never ends as unsent. A DROP proves that it was not executed only
-//!   if it has no session, so such a request is sent once.
-//! - The client's position covers each operation in a session that it knows to be executed.
-//! - No operation stays in flight when the client has changed to another cluster.
+//! - An outcome decided by a node comes from the datagram that just arrived, which must identify
+//!   the operation and its cluster.
+//! - A single-packet reply completes its operation immediately.
+//! - An operation that was sent is never reported as unsent.
+//! - A DROP proves non-execution only for a sessionless request, so those are sent only once.
+//! - The client's position covers every operation in a session that it knows was executed.
+//! - No operation stays in flight after the client switches clusters.
+//!
+//! See docs/internals/protocol/sessions.md.
 
 use std::collections::BTreeMap;
 
@@ -20,23 +21,22 @@ use r2p2::{Address, Instant};
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// The operations that one client has in flight. All times are those of its clock.
+/// One client's operations in flight. Times are on the client's clock.
 #[derive(Debug)]
 pub struct Outcomes {
     client: usize,
-    /// Header and time of the first packet of each operation.
+    /// Header and send time of each operation's first packet.
     sent: BTreeMap<Ticket, (Header, Instant)>,
-    /// The datagram to which the client reacts, and its source.
+    /// The datagram being handled, and its source.
     arrived: Option<(Address, Bytes)>,
-    /// The operations that the datagram in `arrived` replies to, and that the client must therefore
-    /// complete.
+    /// Operations that the client must complete because `arrived` answers them.
     answered: Vec<Ticket>,
-    /// Id of the client's cluster when the client was last idle.
+    /// The client's cluster id when it was last idle.
     cluster: u64,
 }
 
 impl Outcomes {
-    /// Creates the checker for the client with this number.
+    /// Creates a checker for client number `client`.
     pub fn new(client: usize) -> Self {
         Self {
             client,
@@ -47,7 +47,7 @@ impl Outcomes {
         }
     }
 
-    /// Returns header and time of the first packet of an operation in flight.
+    /// Returns the header and send time of an in-flight operation's first packet.
     pub fn first_packet(&self, ticket: Ticket) -> Option<&(Header, Instant)> {
         self.sent.get(&ticket)
     }
@@ -55,21 +55,23 @@ impl Outcomes {
     /// Checks the first packet of each transmission of an operation.
     ///
     /// # Errors
-    /// The client retransmits a request without a session, or has changed the rid, session, seq or
-    /// cluster of the operation.
+    /// Fails if the client retransmits a sessionless request, or changes the operation's rid,
+    /// session, seq or cluster.
     pub fn sends(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
         let (first, at) = *self.sent.entry(ticket).or_insert((*header, now));
         if header.extensions.session.is_none() && at < now {
-            return self.violation(format!("repeats {ticket:?}, which has no session"));
+            return self.violation(format!("retransmitted the sessionless {ticket:?}"));
         }
-        if !names(header, &first) || header.extensions.cluster != first.extensions.cluster {
-            return self.violation(format!("sends {ticket:?} as {header:?}, after {first:?}"));
+        if !refers_to(header, &first) || header.extensions.cluster != first.extensions.cluster {
+            return self.violation(format!(
+                "sent {ticket:?} as {header:?}, originally {first:?}"
+            ));
         }
         Ok(())
     }
 
-    /// Records a datagram for the client. `ticket_of` returns the operation that a header names,
-    /// and the client takes replies of at most `reply_max` bytes.
+    /// Records a datagram for a client that accepts replies of up to `reply_max` bytes. `ticket_of`
+    /// maps a header to its operation.
     pub fn receives(
         &mut self,
         from: Address,
@@ -78,31 +80,33 @@ impl Outcomes {
         ticket_of: impl Fn(&Header) -> Option<Ticket>,
     ) {
         for (reply, body) in bundles::operations(packet) {
-            let of = &reply.extensions;
+            let extensions = &reply.extensions;
             let is_whole = reply.first && reply.last && body.len() <= reply_max;
-            let is_usual = of.bundle.is_none()
-                && of.digest.is_none()
-                && of.status != Some(ReplyStatus::NotLeader);
-            let is_named = |(request, _): &(Header, _)| {
-                let asked = &request.extensions;
-                names(&reply, request)
-                    && of.cluster == asked.cluster
-                    && of.session.is_some() == asked.session.is_some()
-            };
-            if reply.kind == MessageType::Response && is_whole && is_usual {
-                self.answered
-                    .extend(ticket_of(&reply).filter(|of| self.sent.get(of).is_some_and(is_named)));
+            let is_ordinary = extensions.bundle.is_none()
+                && extensions.digest.is_none()
+                && extensions.status != Some(ReplyStatus::NotLeader);
+            if reply.kind != MessageType::Response || !is_whole || !is_ordinary {
+                continue;
+            }
+
+            if let Some(ticket) = ticket_of(&reply)
+                && let Some((request, _)) = self.sent.get(&ticket)
+                && refers_to(&reply, request)
+                && extensions.cluster == request.extensions.cluster
+                && extensions.session.is_some() == request.extensions.session.is_some()
+            {
+                self.answered.push(ticket);
             }
         }
         self.arrived = Some((from, packet.clone()));
     }
 
-    /// Checks the client's `position` at a completion, before that is passed to
-    /// [`ended`](Self::ended). [`super::replies`] checks that the nodes name the right entry in
-    /// each response.
+    /// Checks the client's `position` at a completion. Must precede [`ended`](Self::ended).
+    ///
+    /// The entry index in the response is verified by [`super::replies`].
     ///
     /// # Errors
-    /// The operation was executed, but a replica at `position` need not have executed it.
+    /// Fails if the operation was executed but `position` doesn't cover it.
     pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
         let Some((request, _)) = self.sent.get(&completion.ticket) else {
             return Ok(());
@@ -119,15 +123,15 @@ impl Outcomes {
             .extensions
             .cluster
             .is_none_or(|cluster| cluster == position.cluster().0);
-        if is_of_cluster
-            && completion
-                .entry_index
-                .is_none_or(|index| index <= position.index())
-        {
+        let is_covered = completion
+            .entry_index
+            .is_none_or(|index| index <= position.index());
+        if is_of_cluster && is_covered {
             return Ok(());
         }
+
         self.violation(format!(
-            "is at {position} after {:?} at entry {:?}",
+            "is at {position} after completing {:?} at entry {:?}",
             completion.ticket, completion.entry_index
         ))
     }
@@ -135,49 +139,14 @@ impl Outcomes {
     /// Checks the completion of an operation.
     ///
     /// # Errors
-    /// The packets of the operation do not justify its outcome.
-    pub fn ended(
-        &mut self,
-        Completion {
-            ticket,
-            outcome,
-            entry_index,
-            from,
-            ..
-        }: &Completion,
-    ) -> Result {
+    /// Fails if the operation's packets don't justify its outcome.
+    pub fn ended(&mut self, completion: &Completion) -> Result {
+        let Completion {
+            ticket, outcome, ..
+        } = completion;
         let request = self.sent.remove(ticket).map(|(request, _)| request);
-        let has_arrived = |kind, fits: &dyn Fn(Address, &Header, &[u8]) -> bool| {
-            let (Some(request), Some((source, packet))) = (&request, &self.arrived) else {
-                return false;
-            };
-            bundles::operations(packet).any(|(answer, body)| {
-                answer.kind == kind && names(&answer, request) && fits(*source, &answer, body)
-            })
-        };
-        // Only the first packet of a reply has its status.
         let is_reply = |status, reply: Option<&Bytes>| {
-            has_arrived(
-                MessageType::Response,
-                &|source,
-                  Header {
-                      first,
-                      last,
-                      extensions,
-                      ..
-                  },
-                  body| {
-                    let has_body = |reply: &Bytes| {
-                        (!first || reply.starts_with(body)) && (!last || reply.ends_with(body))
-                    };
-                    *from == Some(source)
-                        && (!first || extensions.status == status)
-                        && (extensions.session.is_none() || *entry_index == extensions.entry_index)
-                        && reply.is_none_or(|reply| {
-                            has_body(reply) && (!first || !last || reply.len() == body.len())
-                        })
-                },
-            )
+            request.is_some_and(|request| self.has_reply(&request, completion, status, reply))
         };
         let is_justified = match outcome {
             Outcome::Ok(reply) => is_reply(None, Some(reply)),
@@ -190,26 +159,60 @@ impl Outcomes {
             Outcome::NotExecuted(NotExecuted::Refused(_)) => {
                 is_reply(Some(ReplyStatus::Refused), None)
             }
-            Outcome::NotExecuted(NotExecuted::Dropped) => {
-                request.is_some_and(|request| request.extensions.session.is_none())
-                    && has_arrived(MessageType::Drop, &|_, _, _| true)
-            }
+            Outcome::NotExecuted(NotExecuted::Dropped) => request.is_some_and(|request| {
+                request.extensions.session.is_none() && self.has_drop(&request)
+            }),
             Outcome::NotExecuted(_) => request.is_none(),
             Outcome::Unknown | Outcome::ClusterReplaced => true,
         };
         if is_justified {
             return Ok(());
         }
+
         self.violation(format!(
-            "ends {ticket:?} as {:.80}; its request is {request:?}",
+            "completed {ticket:?} as {:.80}; the request was {request:?}",
             format!("{outcome:?}")
         ))
     }
 
-    /// Checks a client of `cluster` that has no more outputs.
+    /// Returns whether the current datagram is part of a reply to `request` that matches
+    /// `completion`.
+    fn has_reply(
+        &self,
+        request: &Header,
+        completion: &Completion,
+        status: Option<ReplyStatus>,
+        reply: Option<&Bytes>,
+    ) -> bool {
+        let Some((source, packet)) = &self.arrived else {
+            return false;
+        };
+
+        bundles::operations(packet).any(|(header, body)| {
+            let extensions = &header.extensions;
+            header.kind == MessageType::Response
+    && refers_to(&header, request)
+    && completion.from == Some(*source)
+    // Only the first packet of a reply carries its status.
+    && (!header.first || extensions.status == status)
+    && (extensions.session.is_none() || completion.entry_index == extensions.entry_index)
+    && reply.is_none_or(|reply| is_part_of(reply, &header, body))
+        })
+    }
+
+    fn has_drop(&self, request: &Header) -> bool {
+        let Some((_, packet)) = &self.arrived else {
+            return false;
+        };
+        bundles::operations(packet)
+            .any(|(header, _)| header.kind == MessageType::Drop && refers_to(&header, request))
+    }
+
+    /// Checks an idle client of `cluster`.
     ///
     /// # Errors
-    /// An operation is still in flight although it was answered, or belongs to another cluster.
+    /// Fails if an operation is still in flight although it was answered or its cluster was
+    /// replaced.
     pub fn waits(&mut self, cluster: u64) -> Result {
         self.arrived = None;
         let ignored = self
@@ -217,18 +220,15 @@ impl Outcomes {
             .drain(..)
             .find(|ticket| self.sent.contains_key(ticket));
         if let Some(ticket) = ignored {
-            return self.violation(format!("ignores the reply to {ticket:?}"));
+            return self.violation(format!("ignored the reply to {ticket:?}"));
         }
-        let is_stale = |(request, _): &(Header, _)| {
-            request
-                .extensions
-                .cluster
-                .is_some_and(|named| named != cluster)
-        };
+
+        let is_stale =
+            |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|id| id != cluster);
         if std::mem::replace(&mut self.cluster, cluster) != cluster
             && self.sent.values().any(is_stale)
         {
-            return self.violation("keeps an operation of a cluster that was replaced".to_owned());
+            return self.violation("kept an operation for a replaced cluster".to_owned());
         }
         Ok(())
     }
@@ -241,23 +241,31 @@ impl Outcomes {
     }
 }
 
-/// Returns whether `packet` refers to `request`: it has the same rid, the same session and seq (or
-/// nonce), and names no other cluster.
-fn names(packet: &Header, request: &Header) -> bool {
-    let said = &packet.extensions;
-    let asked = &request.extensions;
-    let is_named = match asked.session {
-        Some(session) => said
+/// Returns whether `reply` could contain the packet with this `header` and `body`.
+fn is_part_of(reply: &[u8], header: &Header, body: &[u8]) -> bool {
+    if header.first && header.last {
+        return reply == body;
+    }
+    (!header.first || reply.starts_with(body)) && (!header.last || reply.ends_with(body))
+}
+
+/// Returns whether `packet` has the rid, session and seq (or nonce) of `request`, and no
+/// conflicting cluster id.
+fn refers_to(packet: &Header, request: &Header) -> bool {
+    let found = &packet.extensions;
+    let expected = &request.extensions;
+    let is_same_operation = match expected.session {
+        Some(session) => found
             .session
-            .is_some_and(|of| (of.client, of.seq) == (session.client, session.seq)),
-        None => asked
+            .is_some_and(|other| other.client == session.client && other.seq == session.seq),
+        None => expected
             .entry_index
-            .is_none_or(|nonce| said.entry_index == Some(nonce)),
+            .is_none_or(|nonce| found.entry_index == Some(nonce)),
     };
-    packet.rid == request.rid
-        && is_named
-        && said
-            .cluster
-            .zip(asked.cluster)
-            .is_none_or(|(said, asked)| said == asked)
+    let is_same_cluster = match (found.cluster, expected.cluster) {
+        (Some(found), Some(expected)) => found == expected,
+        _ => true,
+    };
+
+    packet.rid == request.rid && is_same_operation && is_same_cluster
 }

@@ -1,8 +1,7 @@
-//! A node persists its state before other nodes rely on it
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). It persists term and
-//! vote before it sends a vote or a request for votes, and entries before it acknowledges or counts
-//! them.
+//! A node persists its state before others rely on it.
+//!
+//! Term and vote must be durable before it votes or campaigns, and entries before it acknowledges
+//! or counts them. See docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 
 use hovercraft_core::message::{Installed, Message};
 use hovercraft_core::storage::{HardState, Terms};
@@ -10,11 +9,11 @@ use hovercraft_core::{LogIndex, MemberId, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Checks that a vote or vote request is persisted before a node sends it in `term` to `to`
-/// (`None`: the whole group). `safe` is the term and vote on the node's disk.
+/// Checks a vote or vote request against the `safe` state on disk. `to` is `None` for the whole
+/// group.
 ///
 /// # Errors
-/// The message promises a vote that the node would forget in a crash.
+/// Fails if a crash would make the node forget this vote.
 pub fn voted(
     me: MemberId,
     safe: HardState,
@@ -27,6 +26,7 @@ pub fn voted(
         Message::VoteReply(reply) if !reply.pre && !reply.reject => to,
         _ => return Ok(()),
     };
+
     if safe.term > term || safe.term == term && safe.vote.map(MemberId::node) == vote {
         Ok(())
     } else {
@@ -40,11 +40,10 @@ pub fn voted(
     }
 }
 
-/// Checks that a node may acknowledge everything up to `matched` to the leader of `term`. Its disk
-/// holds the term `safe`.
+/// Checks an acknowledgement in `term` against the `safe` term on disk.
 ///
 /// # Errors
-/// After a crash the node would follow leaders of earlier terms again.
+/// Fails if a crash would let the node follow earlier leaders again.
 pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> Result {
     if matched == 0 || safe >= term {
         Ok(())
@@ -53,14 +52,13 @@ pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> 
     }
 }
 
-/// Checks that a node has persisted the entry at `index` before it counts or acknowledges it.
-/// `term` is the entry's term in memory, and `safe` its term on disk (`None` if it is missing
-/// there).
+/// Checks an entry that a node counts or acknowledges. `term` is the entry's term in memory, and
+/// `safe` its term on disk, if it's there.
 ///
 /// # Errors
-/// A crash would lose an entry that other nodes rely on.
+/// Fails if a crash would lose the entry.
 pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<Term>) -> Result {
-    // Entries that are no longer in memory were compared when they were first counted.
+    // Entries that have left memory were checked when they were first counted.
     if index == 0 || term.is_none() || term == safe {
         Ok(())
     } else {
@@ -73,13 +71,12 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
     }
 }
 
-/// Checks that a node may report a snapshot as installed. `safe` has the terms of the entries that
-/// are durable in its journal.
+/// Checks that a node may report a snapshot as installed, given the `safe` terms in its WAL.
 ///
 /// # Errors
-/// After a crash the journal would not show that the node has acknowledged the entries in the
-/// snapshot. If the snapshot is damaged then, the node votes without them
-/// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+/// Fails if the WAL doesn't record that the node acknowledged the snapshot's entries. After a crash
+/// with a damaged snapshot, the node would vote without them (see
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
     if index < safe.base().0 {
         Ok(())

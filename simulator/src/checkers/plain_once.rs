@@ -1,6 +1,7 @@
-//! A write without a session is ordered once, however many copies of it are in the network. Nodes
-//! remember such writes for a while, and so does the next leader
-//! (docs/internals/protocol/sessions.md).
+//! A sessionless write is ordered once, however often the network duplicates it.
+//!
+//! Nodes, including the next leader, remember such writes for a while (see
+//! docs/internals/protocol/sessions.md).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,9 +35,10 @@ struct Executed {
 }
 
 impl PlainOnce {
-    /// Creates a checker for nodes that deduplicate sessionless requests with these limits. It
-    /// expects them to recognise a copy within half of each limit, because their clocks differ and
-    /// they also count requests that are never executed.
+    /// Creates a checker for nodes that deduplicate with these `limits`.
+    ///
+    /// Only half of each limit is enforced, because the nodes' clocks differ and they also count
+    /// requests that are never executed.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
         Self {
             remembered_for: limits.age_max / 2,
@@ -47,10 +49,10 @@ impl PlainOnce {
         }
     }
 
-    /// Checks an entry that a node has executed. Only the first execution at each index counts.
+    /// Checks the first execution of an entry.
     ///
     /// # Errors
-    /// The same sessionless write was executed recently.
+    /// Fails if the same sessionless write was executed recently.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         if index <= self.executed {
             return Ok(());
@@ -59,25 +61,26 @@ impl PlainOnce {
         if entry.kind != EntryKind::Request || entry.request.session.is_some() {
             return Ok(());
         }
+
         let identity = entry.request.identity;
         let time = entry.time;
         let requests = self.requests.entry(entry.request.client.ip()).or_default();
         *requests += 1;
         let number = *requests;
+
+        let executed = Executed {
+            index,
+            time,
+            number,
+        };
         let before = if entry.read_only {
             None
         } else {
-            self.last.insert(
-                identity,
-                Executed {
-                    index,
-                    time,
-                    number,
-                },
-            )
+            self.last.insert(identity, executed)
         };
         bound(&mut self.last);
         bound(&mut self.requests);
+
         let is_remembered = |before: &Executed| {
             time.since(before.time) < self.remembered_for
                 && number.saturating_sub(before.number) < self.newer_max

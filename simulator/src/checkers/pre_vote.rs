@@ -1,10 +1,10 @@
-//! A node that cannot win an election does not disturb the group
-//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss). A node requests votes
-//! only if it is a voter and a majority has granted it a pre-vote, or if the leader told it to
-//! campaign.
+//! A node that can't win an election doesn't disturb the group.
 //!
-//! The majority is that of the membership in its log when it becomes a candidate. The request may
-//! leave much later, because the node's disk must store its vote first.
+//! It requests votes only if it's a voter with a majority of pre-votes, or if the leader told it to
+//! campaign. See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
+//!
+//! The majority is counted in the membership that the node had when it became a candidate. The
+//! request may be sent much later, because the vote must reach the disk first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,27 +13,25 @@ use hovercraft_core::{MemberId, Membership, NodeId, Term};
 use super::changes::is_quorum;
 use super::violation::{Result, Violation};
 
-/// Number of terms for which a node's pre-votes are remembered. Several are needed because the real
-/// vote requests may wait for the node's disk.
+/// Number of terms to remember per node. One isn't enough, as vote requests may wait for the disk.
 const TERMS_MAX: usize = 8;
 
 /// Pre-votes that each node has received.
 #[derive(Debug, Default)]
 pub struct PreVote {
     granted: BTreeMap<NodeId, BTreeMap<Term, BTreeSet<MemberId>>>,
-    /// Memberships in force when each node became a candidate in its last terms.
+    /// Each node's possible memberships at the time it became a candidate.
     campaigned: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
 }
 
 impl PreVote {
-    /// Forgets the pre-votes and candidacies of `node`, because a new process starts.
+    /// Forgets the pre-votes and candidacies of a restarted node.
     pub fn started(&mut self, node: NodeId) {
         self.granted.remove(&node);
         self.campaigned.remove(&node);
     }
 
-    /// Records that a node becomes a candidate in `term`. `memberships` are those that may be in
-    /// force for it.
+    /// Records that a node becomes a candidate, with the `memberships` it may be acting on.
     pub fn becomes_candidate<'a>(
         &mut self,
         node: NodeId,
@@ -49,7 +47,7 @@ impl PreVote {
         }
     }
 
-    /// Records that a node receives a pre-vote of `from` for this term.
+    /// Records that `node` received a pre-vote from `from`.
     pub fn granted(&mut self, node: NodeId, term: Term, from: MemberId) {
         let terms = self.granted.entry(node).or_default();
         terms.entry(term).or_default().insert(from);
@@ -58,16 +56,15 @@ impl PreVote {
         }
     }
 
-    /// Checks a node that requests votes in `term` on its own initiative, and not in a leader
-    /// transfer. `memberships` are those that may be in force for it.
+    /// Checks a node that requests votes other than for a leader transfer.
     ///
     /// # Errors
-    /// The node is not a voter, or a majority has not granted it pre-votes.
+    /// Fails unless it's a voter with a majority of pre-votes.
     pub fn requests_votes<'a>(
         &self,
         node: MemberId,
         term: Term,
-        memberships: impl Iterator<Item = &'a Membership>,
+        mut memberships: impl Iterator<Item = &'a Membership>,
     ) -> Result {
         let mut granted = self
             .granted
@@ -76,6 +73,7 @@ impl PreVote {
             .cloned()
             .unwrap_or_default();
         granted.insert(node);
+
         let elects = |membership: &Membership| {
             membership.voters().any(|voter| voter == node)
                 && is_quorum(membership, |id| granted.contains(&id))
@@ -86,10 +84,10 @@ impl PreVote {
             .and_then(|terms| terms.get(&term))
             .into_iter()
             .flatten();
-        let mut memberships = memberships;
         if memberships.any(elects) || campaigned.any(elects) {
             return Ok(());
         }
+
         Err(Violation::MissingPreVotes {
             node,
             term,
@@ -159,12 +157,14 @@ mod tests {
             requests_votes(&checker, M1, 4, &group(3)),
             not_asked(vec![M1])
         );
+
         checker.granted(N1, 4, M2);
         checker.started(N1);
         assert_eq!(
             requests_votes(&checker, M1, 4, &group(3)),
             not_asked(vec![M1])
         );
+
         let mut checker = PreVote::default();
         checker.granted(N1, 4, M2);
         checker.granted(N1, 4, M2);

@@ -1,13 +1,14 @@
-//! The quota refuses only writes that the service does not allow above it, and no replica executes
-//! them (docs/internals/protocol/upgrades.md#quota). [`super::read_only`] checks that they leave
-//! the state unchanged.
+//! Over quota, exactly the writes that the service disallows are refused, and no replica executes
+//! them.
+//!
+//! [`super::read_only`] checks that they leave the state unchanged. See
+//! docs/internals/protocol/upgrades.md#quota.
 
 use hovercraft_core::Node;
 use hovercraft_core::applier::{Applier, Committed, Effect};
 
 use super::violation::{Result, Violation};
 
-/// Checks an operation that a node has applied.
 pub(super) fn applied(
     node: &Node,
     operation: &Committed,
@@ -21,17 +22,18 @@ pub(super) fn applied(
         return Ok(());
     }
 
-    // Another build may allow other requests, so only the leader of the entry can judge its marks.
+    // Builds may differ in what they allow, so only the leader that ordered the entry can judge it.
     let raft = node.consensus();
     let has_ordered = raft.is_leader() && raft.log().term_at(*index) == Some(raft.term());
     let is_refused = entry.request.is_refused;
     let is_allowed = entry.read_only
         || applier.service().quota_filter()(applier.settings().service_version(), body);
+
     let rule = if is_refused && effect == Effect::Wrote {
-        "no replica executes a write that the leader has refused \
+        "a replica must not execute a write that the leader refused \
          (docs/internals/protocol/upgrades.md#quota)"
     } else if has_ordered && is_refused == is_allowed {
-        "the quota refuses exactly the writes that the service does not allow \
+        "the quota must refuse exactly the writes that the service disallows \
          (docs/internals/protocol/upgrades.md#quota)"
     } else {
         return Ok(());
@@ -39,6 +41,6 @@ pub(super) fn applied(
     Err(Violation::RuleBroken {
         rule,
         node: node.me().node(),
-        what: format!("entry {index} is {entry:?}, with the effect {effect:?}"),
+        what: format!("applied entry {index} ({entry:?}) with effect {effect:?}"),
     })
 }

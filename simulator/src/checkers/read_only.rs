@@ -1,5 +1,6 @@
-//! The service decides from the body alone what is a read. A read changes nothing and runs on its
-//! replier only (docs/internals/protocol/invariants.md#the-service-classifies-requests).
+//! The service classifies reads by their body. A read changes nothing and runs only on its replier.
+//!
+//! See docs/internals/protocol/invariants.md#the-service-classifies-requests.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,16 @@ use hovercraft_core::{Class, LogIndex, NodeId};
 
 use super::violation::{Result, Violation};
 
-/// Hash of the service's state on every node.
+/// The service's state hash on each node.
 #[derive(Debug, Default)]
 pub struct ReadOnly {
     hashes: BTreeMap<NodeId, u64>,
 }
 
-/// Checks the read-only flag of an entry in a node's log. `class` is how the service classifies the
-/// body.
+/// Checks an entry's read-only flag against the `class` that the service assigns to its body.
 ///
 /// # Errors
-/// The flag contradicts the service.
+/// Fails if they disagree.
 pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Result {
     let is_read = entry.kind == EntryKind::Request && class == Class::Read;
     if entry.read_only == is_read {
@@ -30,17 +30,16 @@ pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Res
 }
 
 impl ReadOnly {
-    /// Forgets the state hash of `node`, whose state may have changed without a write: for example
-    /// by a restart, a snapshot or a timer.
+    /// Forgets a node's hash after something other than a write, such as a restart, snapshot or
+    /// timer, may have changed its state.
     pub fn started(&mut self, node: NodeId) {
         self.hashes.remove(&node);
     }
 
-    /// Checks an entry that a node has executed with this effect. `hash` is the hash of the
-    /// service's state afterwards, if the service supports it.
+    /// Checks an executed entry. `hash` is the resulting state hash, if the service provides one.
     ///
     /// # Errors
-    /// A read ran on a node that is not its replier, or the state changed without a write.
+    /// Fails if a read ran on a node other than its replier, or the state changed without a write.
     pub fn applied(
         &mut self,
         node: NodeId,
@@ -50,7 +49,7 @@ impl ReadOnly {
         hash: Option<u64>,
     ) -> Result {
         let replier = entry.replier;
-        // The replier may skip the read: after a restart a node answers no old request.
+        // The converse isn't required, since a restarted replier skips old reads.
         if effect == Effect::Queried && replier != node {
             return Err(Violation::ReadOnWrongNode {
                 node,
@@ -58,11 +57,13 @@ impl ReadOnly {
                 replier,
             });
         }
+
         let Some(hash) = hash else { return Ok(()) };
         let before = self.hashes.insert(node, hash).unwrap_or(hash);
         if effect == Effect::Wrote || before == hash {
             return Ok(());
         }
+
         Err(Violation::ReadChangesState {
             node,
             index,

@@ -1,20 +1,20 @@
-//! Bounded memory for checkers. If keys arrive in ascending order, a map drops its smallest ones.
-//! Otherwise [`Recent`] keeps the keys that were inserted last.
+//! Bounds the memory of checkers.
+//!
+//! A map with ascending keys can simply drop the smallest. Other maps use [`Recent`].
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
-/// of their logs by default.
+/// Number of items that each checker keeps for lagging nodes: twice the default log retention.
 pub const HISTORY_MAX: usize = 1 << 17;
 
-/// Removes the smallest keys until [`HISTORY_MAX`] items remain.
+/// Evicts the smallest keys until at most [`HISTORY_MAX`] remain.
 pub(super) fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
     while map.len() > HISTORY_MAX {
         map.pop_first();
     }
 }
 
-/// A map that removes its oldest key when it holds more than `MAX`.
+/// A map that evicts keys in insertion order once it holds more than `MAX`.
 #[derive(Debug)]
 pub struct Recent<K, V, const MAX: usize> {
     known: BTreeMap<K, V>,
@@ -31,17 +31,17 @@ impl<K, V, const MAX: usize> Default for Recent<K, V, MAX> {
 }
 
 impl<K: Ord + Copy, V, const MAX: usize> Recent<K, V, MAX> {
-    /// Returns whether the map holds the key.
+    /// Returns whether `key` is present.
     pub fn contains(&self, key: &K) -> bool {
         self.known.contains_key(key)
     }
 
-    /// Returns the value of the key, if the map holds it.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.known.get(key)
     }
 
-    /// Returns the value of the key, after inserting `value` if the key is new.
+    /// Returns the value for `key`, inserting `value()` if it's absent.
     pub fn get_or_insert_with(&mut self, key: K, value: impl FnOnce() -> V) -> &mut V {
         if !self.known.contains_key(&key) {
             self.oldest_first.push_back(key);

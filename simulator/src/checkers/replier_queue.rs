@@ -1,11 +1,11 @@
-//! Checks that, in one leader's term, no node is the replier (the node chosen to reply) of more
-//! than B operations that it has not reported as applied
-//! (docs/internals/protocol/invariants.md#bounded-queues). The newest bundle needs room only for
-//! its first operation (docs/internals/protocol/bundles.md).
+//! Within a term, no node is the replier of more than B operations that it hasn't reported as
+//! applied.
 //!
-//! The checker counts from the leader's log and from the acknowledgements that reached the leader,
-//! not from the leader's own counts. Entries that the leader inherited from earlier terms do not
-//! count, because another leader chose their repliers.
+//! The newest bundle counts as one operation. See
+//! docs/internals/protocol/invariants.md#bounded-queues.
+//!
+//! The checker uses the leader's log and the acknowledgements it received, not the leader's own
+//! counts. Inherited entries are excluded, because another leader chose their repliers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,26 +13,26 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Pending entries of every replier, as each leader should know them.
+/// Each replier's pending entries, as each leader should see them.
 #[derive(Debug, Default)]
 pub struct ReplierQueue {
     leaders: BTreeMap<NodeId, Leading>,
-    /// Highest index that each replier has reported applied, by (leader, replier).
+    /// Highest reported applied index, by (leader, replier).
     reported: BTreeMap<(NodeId, NodeId), LogIndex>,
 }
 
 #[derive(Debug, Default)]
 struct Leading {
     term: Term,
-    looked_at: LogIndex,
-    /// Index of the first request that the leader proposed in this term; 0 if there is none.
+    scanned: LogIndex,
+    /// Index of the first request proposed in this term, or 0.
     first: LogIndex,
-    /// The entries of each replier. A bundle is listed once for each of its operations.
+    /// Each replier's entries. A bundle appears once per operation.
     owed: BTreeMap<NodeId, VecDeque<LogIndex>>,
 }
 
 impl ReplierQueue {
-    /// Forgets what `node` knew as a leader, because a new process starts.
+    /// Forgets the leader state of a restarted node.
     pub fn started(&mut self, node: NodeId) {
         self.leaders.remove(&node);
         self.reported.retain(|(leader, _), _| *leader != node);
@@ -49,11 +49,11 @@ impl ReplierQueue {
         }
     }
 
-    /// Returns the last index of the leader's log that was scanned in its term, or 0.
-    pub fn looked_at(&self, leader: NodeId) -> LogIndex {
+    /// Returns the last index scanned in the leader's term, or 0.
+    pub fn scanned(&self, leader: NodeId) -> LogIndex {
         self.leaders
             .get(&leader)
-            .map_or(0, |leading| leading.looked_at)
+            .map_or(0, |leading| leading.scanned)
     }
 
     /// Returns the index of the first request that the leader proposed in its term, or 0.
@@ -61,51 +61,49 @@ impl ReplierQueue {
         self.leaders.get(&leader).map_or(0, |leading| leading.first)
     }
 
-    /// Records an entry that the leader has proposed in its term. If the entry is a request,
-    /// `request` is its replier (the node chosen to reply) and its number of operations.
+    /// Records a proposed entry. For a request, `request` is its replier and operation count.
     pub fn announced(&mut self, leader: NodeId, index: LogIndex, request: Option<(NodeId, u8)>) {
         let leading = self.leaders.entry(leader).or_default();
-        leading.looked_at = index;
-        if let Some((replier, operations)) = request {
-            if leading.first == 0 {
-                leading.first = index;
-            }
-            leading
-                .owed
-                .entry(replier)
-                .or_default()
-                .extend((0..operations).map(|_| index));
+        leading.scanned = index;
+        let Some((replier, operations)) = request else {
+            return;
+        };
+
+        if leading.first == 0 {
+            leading.first = index;
         }
+        let owed = leading.owed.entry(replier).or_default();
+        owed.extend(std::iter::repeat_n(index, operations.into()));
     }
 
-    /// Records that `leader` has received a report that `node` has applied the log up to `applied`.
+    /// Records that `node` reported its applied index to `leader`.
     pub fn reported(&mut self, leader: NodeId, node: NodeId, applied: LogIndex) {
         let known = self.reported.entry((leader, node)).or_default();
         *known = applied.max(*known);
     }
 
-    /// Removes the queues of nodes that are no longer repliers: the leader does not wait for them
-    /// any longer (docs/internals/protocol/membership.md#membership).
-    pub fn retain_repliers(&mut self, leader: NodeId, is_one: impl Fn(NodeId) -> bool) {
+    /// Drops the queues of former repliers, which the leader no longer waits for.
+    pub fn retain_repliers(&mut self, leader: NodeId, is_replier: impl Fn(NodeId) -> bool) {
         if let Some(leading) = self.leaders.get_mut(&leader) {
-            leading.owed.retain(|node, _| is_one(*node));
+            leading.owed.retain(|node, _| is_replier(*node));
         }
     }
 
-    /// Checks that no replier of this leader has more than `limit` operations that it has not
-    /// reported as applied. `limit` is the bound B of the protocol.
+    /// Checks a leader's queues against `limit`, the bound B.
     ///
     /// # Errors
-    /// One of the queues is too long.
+    /// Fails if a queue is too long.
     pub fn check(&mut self, leader: NodeId, limit: usize) -> Result {
         let Some(leading) = self.leaders.get_mut(&leader) else {
             return Ok(());
         };
+
         for (&replier, owed) in &mut leading.owed {
             let reported = self.reported.get(&(leader, replier)).copied().unwrap_or(0);
             while owed.front().is_some_and(|index| *index <= reported) {
                 owed.pop_front();
             }
+
             let owed = owed
                 .back()
                 .map_or(0, |newest| owed.partition_point(|index| index < newest) + 1);
@@ -140,7 +138,7 @@ mod tests {
     #[test]
     fn a_full_queue_is_accepted_and_reported_entries_leave_it() {
         let mut checker = two_owed();
-        assert_eq!((checker.looked_at(N1), checker.first(N1)), (6, 5));
+        assert_eq!((checker.scanned(N1), checker.first(N1)), (6, 5));
         assert_eq!(checker.check(N1, 2), Ok(()));
         checker.announced(N1, 7, Some((N2, 1)));
         checker.reported(N1, N2, 5);
@@ -152,7 +150,7 @@ mod tests {
     fn a_new_term_starts_with_empty_queues() {
         let mut checker = two_owed();
         checker.leads(N1, 4);
-        assert_eq!((checker.looked_at(N1), checker.first(N1)), (0, 0));
+        assert_eq!((checker.scanned(N1), checker.first(N1)), (0, 0));
         assert_eq!(checker.check(N1, 0), Ok(()));
     }
 

@@ -1,11 +1,11 @@
-//! An applier sends exactly the replies that its work demands (docs/internals/protocol/sessions.md,
-//! docs/internals/protocol/normal-case.md#apply-and-reply,
-//! docs/internals/protocol/loss.md#retransmission).
+//! An applier sends exactly the replies that its work requires.
 //!
-//! Clients retransmit their requests, so a missing reply or one from the wrong node only costs them
-//! time. The checker derives each response from the work, its effect and the reply of the service.
-//! The reply must leave by the next flush, and no other one may. [`super::session_model`] checks
-//! the effects, and the session table from which retransmissions are answered.
+//! A missing or misrouted reply only delays a client, which retransmits. The checker therefore
+//! derives each expected reply from the work, its effect and the service's result, and requires it
+//! by the next flush. [`super::session_model`] checks the effects, and the session table that
+//! answers retransmissions.
+//!
+//! See docs/internals/protocol/normal-case.md#apply-and-reply.
 
 use std::collections::VecDeque;
 
@@ -15,14 +15,14 @@ use hovercraft_core::log::entry::RequestHead;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::session::{Lookup, REPLY_COST, Remembered};
 use hovercraft_core::{LogIndex, NodeId};
-use r2p2::wire::{MessageType, ReplyStatus, Session};
+use r2p2::wire::{Header, MessageType, ReplyStatus, Session};
 use r2p2::{Address, invariant};
 
 use super::violation::{Result, Violation};
 use crate::bundles;
 use crate::probe::{Action, CallResult, Made};
 
-/// The result of a check. The error is the text of the violated rule.
+/// The error describes the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The replies that the applier of one process has yet to send.
@@ -30,8 +30,7 @@ type Holds = std::result::Result<(), String>;
 pub struct Replies {
     node: NodeId,
     owed: VecDeque<Owed>,
-    /// Index of the last entry whose reply must go to a different address than the entry names, and
-    /// that address.
+    /// The last entry whose reply address was overridden, and the override.
     translated: Option<(LogIndex, Address)>,
 }
 
@@ -44,13 +43,12 @@ struct Owed {
     contents: Contents,
 }
 
-/// The contents of a reply.
 #[derive(Debug)]
 struct Contents {
     index: Option<LogIndex>,
-    /// The expected status: `Some(None)` for success, `None` if the checker does not know it.
+    /// `None` if unknown, `Some(None)` for success.
     status: Option<Option<ReplyStatus>>,
-    /// `None` if the checker does not know the body.
+    /// `None` if unknown.
     body: Option<Bytes>,
 }
 
@@ -63,8 +61,8 @@ impl Contents {
         }
     }
 
-    /// Returns the expected reply for the service call `made` at `index`. Status and body are
-    /// unknown if the checker has not seen the call.
+    /// Returns the expected reply to a service call. Status and body are unknown if the call wasn't
+    /// observed.
     fn of_call(index: LogIndex, made: Option<&Made>) -> Self {
         let (status, body) = match made.map(|made| &made.done.answer) {
             Some(CallResult::Reply(body)) => (Some(None), Some(body)),
@@ -80,10 +78,11 @@ impl Contents {
         }
     }
 
-    /// Returns the reply that the session table gives to a retransmission of `request`, or `None`
-    /// if it gives none. `latest` is the index that stands in for that of an evicted reply.
+    /// Returns the session table's reply to a retransmission, if any. An evicted reply uses
+    /// `latest` as its index.
     fn of_table(request: &RequestHead, latest: LogIndex, applier: &Applier) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
+
         Some(match applier.sessions().lookup(client, request.key, seq) {
             Lookup::Executed(Remembered::Reply(reply)) => Self {
                 index: Some(reply.index),
@@ -105,8 +104,35 @@ impl Contents {
     }
 }
 
+impl Owed {
+    /// Returns whether a packet is the start of this reply.
+    fn matches(&self, to: Address, header: &Header, payload: &[u8]) -> bool {
+        let extensions = &header.extensions;
+        let name = extensions
+            .session
+            .map(|session| (session.client, session.seq));
+        if self.to != to || self.rid != header.rid || self.name != name {
+            return false;
+        }
+
+        let Contents {
+            index,
+            status,
+            body,
+        } = &self.contents;
+        let has_body = match body {
+            Some(body) if header.last => body == payload,
+            Some(body) => body.starts_with(payload),
+            None => true,
+        };
+        has_body
+            && (name.is_none() || extensions.entry_index == *index)
+            && status.is_none_or(|status| status == extensions.status)
+    }
+}
+
 impl Replies {
-    /// Creates the checker for a new process of `node`.
+    /// Creates a checker for a new process of `node`.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -115,8 +141,7 @@ impl Replies {
         }
     }
 
-    /// Records the replies that the applier must send for `work`. `calls` are the service calls for
-    /// that work; `None` if the simulator does not observe the service.
+    /// Records the replies owed for `work`. `calls` is `None` if the service isn't being observed.
     pub(crate) fn handled(
         &mut self,
         work: &Work,
@@ -129,11 +154,8 @@ impl Replies {
             Work::Query(read) if effect == Effect::Queried => self.read(read, calls, applier),
             Work::Query(_) if effect == Effect::ReadPostponed => Ok(()),
             Work::Query(DirectRead { request, .. }) | Work::RetransmitReply { request } => {
-                self.owe(
-                    request,
-                    request.client,
-                    Contents::of_table(request, applier.last_begun(), applier),
-                );
+                let contents = Contents::of_table(request, applier.last_begun(), applier);
+                self.owe(request, request.client, contents);
                 Ok(())
             }
             Work::ReplyAt(index, address) => {
@@ -142,9 +164,8 @@ impl Replies {
             }
             _ => Ok(()),
         };
-        self.judge(
-            checked.map_err(|rule| format!("{rule}: not so after entry {}", applier.applied())),
-        )
+
+        self.judge(checked.map_err(|rule| format!("{rule} (after entry {})", applier.applied())))
     }
 
     fn applied(
@@ -165,14 +186,16 @@ impl Replies {
         let is_replier = entry.replier == self.node && !replayed;
         invariant!(
             effect != Effect::ReadElsewhere || !is_replier,
-            "the replier executes a read"
+            "the replier must execute its read"
         );
+
         let action = match effect {
             Effect::Wrote => Some(Action::Write(body.clone())),
             Effect::Queried => Some(Action::Read(body.clone())),
             _ => None,
         };
         let made = call_of(&request, action, calls, applier)?;
+
         let contents = match effect {
             Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, made)),
             Effect::Duplicate => Contents::of_table(&request, index, applier),
@@ -191,50 +214,54 @@ impl Replies {
             }
             _ => None,
         };
-        if let Some(contents) = &contents
-            && (effect == Effect::Refused
-                || !entry.read_only && matches!(effect, Effect::Wrote | Effect::Skipped))
-        {
+
+        let must_cache = effect == Effect::Refused
+            || (!entry.read_only && matches!(effect, Effect::Wrote | Effect::Skipped));
+        if must_cache && let Some(contents) = &contents {
             check_cached(&request, contents, applier)?;
         }
+
         if !is_replier {
             return Ok(());
         }
-        let translated = self.translated.filter(|(at, _)| *at == index);
-        self.owe(
-            &request,
-            translated.map_or(request.client, |(_, address)| address),
-            contents,
-        );
+        let to = match self.translated {
+            Some((at, address)) if at == index => address,
+            _ => request.client,
+        };
+        self.owe(&request, to, contents);
         if effect == Effect::Tick {
-            for update in TickEntry::parse(body).unwrap_or_default().updates {
-                let is_open = applier
-                    .sessions()
-                    .owner(update.client)
-                    .is_some_and(|(_, key)| key == update.key);
-                // The table no longer shows whether a session that ends here was open.
-                let status = update
-                    .end
-                    .is_none()
-                    .then_some((!is_open).then_some(ReplyStatus::Expired));
-                let contents = Contents {
-                    index: Some(index),
-                    status,
-                    body: None,
-                };
-                self.owed.push_back(Owed {
-                    to: update.address,
-                    rid: update.rid,
-                    name: Some((update.client, 0)),
-                    contents,
-                });
-            }
+            self.owe_updates(index, body, applier);
         }
         Ok(())
     }
 
-    /// Checks a direct read, which was executed without a log entry, and records the reply that the
-    /// applier must send.
+    /// Records the replies to the session updates in a tick entry.
+    fn owe_updates(&mut self, index: LogIndex, body: &Bytes, applier: &Applier) {
+        for update in TickEntry::parse(body).unwrap_or_default().updates {
+            let owner = applier.sessions().owner(update.client);
+            let status = if update.end.is_some() {
+                // The table no longer shows whether the session was open before this entry.
+                None
+            } else if owner.is_some_and(|(_, key)| key == update.key) {
+                Some(None)
+            } else {
+                Some(Some(ReplyStatus::Expired))
+            };
+
+            self.owed.push_back(Owed {
+                to: update.address,
+                rid: update.rid,
+                name: Some((update.client, 0)),
+                contents: Contents {
+                    index: Some(index),
+                    status,
+                    body: None,
+                },
+            });
+        }
+    }
+
+    /// Checks a direct read and records the reply it's owed.
     fn read(&mut self, read: &DirectRead, calls: Option<&[Made]>, applier: &Applier) -> Holds {
         let DirectRead {
             request,
@@ -242,14 +269,17 @@ impl Replies {
             leader_time,
             ..
         } = read;
-        let found = request
-            .session
-            .map(|of| applier.sessions().lookup(of.client, request.key, of.seq));
+        let found = request.session.map(|session| {
+            applier
+                .sessions()
+                .lookup(session.client, request.key, session.seq)
+        });
         let is_admitted = !matches!(found, Some(Lookup::NoSession | Lookup::Executed(_)));
         invariant!(
             is_admitted,
-            "a direct read needs an open session of its key that keeps no reply to it"
+            "a direct read needs an open session of its key, with no cached reply"
         );
+
         let made = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
         if let Some(time) = *leader_time {
             let is_stale = made
@@ -257,8 +287,9 @@ impl Replies {
                 .is_some_and(|expiry| expiry <= time);
             invariant!(
                 !is_stale,
-                "a read whose reply depends on a time that has passed waits for a new entry"
+                "a read whose reply has expired must wait for a new entry"
             );
+
             let is_due = applier
                 .timers()
                 .iter()
@@ -266,11 +297,12 @@ impl Replies {
                 .is_some_and(|(at, _)| at <= time);
             invariant!(
                 !is_due,
-                "a direct read waits for the timers that were due before it"
+                "a direct read must wait for the timers that were due before it"
             );
         }
+
         let mut contents = Contents::of_call(applier.applied(), made);
-        // The service may leave the read to an entry. Only an entry can refuse it.
+        // The service may defer the read to an entry, and only an entry can refuse it.
         match contents.status.flatten() {
             Some(ReplyStatus::Refused) => return Ok(()),
             Some(_) => contents.status = None,
@@ -281,78 +313,65 @@ impl Replies {
     }
 
     fn owe(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
+        let Some(contents) = contents else {
+            return;
+        };
+
         let name = request.session.map(|session| (session.client, session.seq));
-        // The format of a sessionless client has no status.
-        let contents =
-            contents.filter(|contents| name.is_some() || contents.status.flatten().is_none());
-        self.owed.extend(contents.map(|contents| Owed {
+        // The sessionless wire format can't carry a status.
+        if name.is_none() && contents.status.flatten().is_some() {
+            return;
+        }
+        self.owed.push_back(Owed {
             to,
             rid: request.rid,
             name,
             contents,
-        }));
+        });
     }
 
-    /// Checks packets that the applier has sent, except those that a client has pulled.
+    /// Checks packets that the applier has sent, excluding those pulled by a client.
     ///
     /// # Errors
-    /// A packet begins a reply that the applier is not expected to send.
+    /// Fails if a packet starts an unexpected reply.
     pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
         for (to, packet) in packets {
-            let starts = bundles::operations(packet)
-                .filter(|(of, _)| of.kind == MessageType::Response && of.first);
-            for (header, payload) in starts {
-                let extensions = header.extensions;
-                let is_whole = header.last;
-                let name = extensions
-                    .session
-                    .map(|session| (session.client, session.seq));
-                let is_it = |Owed {
-                                 contents:
-                                     Contents {
-                                         index,
-                                         status,
-                                         body,
-                                     },
-                                 ..
-                             }: &Owed| {
-                    (name.is_none() || extensions.entry_index == *index)
-                        && status.is_none_or(|status| status == extensions.status)
-                        && body.as_ref().is_none_or(|body| {
-                            if is_whole {
-                                body == payload
-                            } else {
-                                body.starts_with(payload)
-                            }
-                        })
-                };
-                let owed = self.owed.iter().position(|of| {
-                    (of.to, of.rid, of.name) == (*to, header.rid, name) && is_it(of)
-                });
-                if owed.and_then(|at| self.owed.remove(at)).is_none() {
+            for (header, payload) in bundles::operations(packet) {
+                if header.kind != MessageType::Response || !header.first {
+                    continue;
+                }
+
+                let Some(position) = self
+                    .owed
+                    .iter()
+                    .position(|owed| owed.matches(*to, &header, payload))
+                else {
                     let owed = format!("{:?}", self.owed);
                     return self.judge(Err(format!(
-                        "it sends {header:?} to {to}, but owes {owed:.400}"
+                        "it sent {header:?} to {to}, but owes {owed:.400}"
                     )));
-                }
+                };
+                self.owed.remove(position);
             }
         }
         Ok(())
     }
 
-    /// Checks that the applier has sent all expected replies by the end of a flush.
+    /// Checks the applier at the end of a flush.
     ///
     /// # Errors
-    /// An expected reply was not sent.
+    /// Fails if an expected reply wasn't sent.
     pub fn flushed(&mut self) -> Result {
-        // Without a known status, the checker cannot tell whether the reply is withheld.
+        // A reply with an unknown status may legitimately have been withheld.
         let is_certain = |owed: &Owed| {
             owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0)
         };
-        let missing = self.owed.drain(..).find(is_certain);
-        self.judge(missing.map_or(Ok(()), |owed| {
-            Err(format!("it has not sent {:.400}", format!("{owed:?}")))
-        }))
+        let Some(missing) = self.owed.drain(..).find(is_certain) else {
+            return Ok(());
+        };
+
+        let missing = format!("{missing:?}");
+        self.judge(Err(format!("it did not send {missing:.400}")))
     }
 
     fn judge(&self, checked: Holds) -> Result {
@@ -363,7 +382,7 @@ impl Replies {
     }
 }
 
-/// Returns the call that has executed `request`, after a check that it is the `expected` one.
+/// Returns the service call that executed `request`, after checking that it's the `expected` one.
 fn call_of<'a>(
     request: &RequestHead,
     expected: Option<Action>,
@@ -371,45 +390,47 @@ fn call_of<'a>(
     applier: &Applier,
 ) -> std::result::Result<Option<&'a Made>, String> {
     let Some(calls) = calls else { return Ok(None) };
+
     let mut requests = calls
         .iter()
         .filter(|made| matches!(made.call.action, Action::Write(_) | Action::Read(_)));
     let made = requests.next();
     let is_expected =
         made.map(|made| &made.call.action) == expected.as_ref() && requests.next().is_none();
-    // A call that panics is not recorded.
+    // A call that panics isn't recorded.
     invariant!(
         is_expected || applier.counters().reads_panicked > 0,
-        "the service gets exactly the requests that are executed"
+        "the service must receive exactly the executed requests"
     );
+
     if let Some(Made { call, .. }) = made {
         let operates = request.operates || request.key == 0 && request.session.is_some();
         invariant!(
             call.context.is_operator() == operates,
-            "the service sees the rights of the caller"
+            "the service must see the caller's permissions"
         );
         invariant!(
             call.context.now() == applier.sessions().time(),
-            "a request sees the present log time"
+            "a request must see the current log time"
         );
         invariant!(
             call.reply_max == applier.settings().reply_max,
-            "a reply has the limit of the settings"
+            "the reply size limit must match the settings"
         );
         invariant!(
             call.context.reply_max() == call.reply_max,
-            "the service sees the limit of its reply"
+            "the service must see the reply size limit"
         );
     }
     Ok(made)
 }
 
-/// Checks that the session table has cached `reply` for a write or a refusal that was just applied,
-/// unless the cache is full.
+/// Checks that the reply to a write or refusal was cached, unless the cache is full.
 fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> Holds {
     let Some(session) = request.session else {
         return Ok(());
     };
+
     let table = applier.sessions();
     let status = reply.status;
     let len = reply
@@ -418,6 +439,7 @@ fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> H
         .map_or(applier.settings().reply_max, Bytes::len);
     let is_full = table.cached_bytes() + len + REPLY_COST > table.limits().cache_bytes_max;
     let is_refusal = status.map(|status| status == Some(ReplyStatus::Refused));
+
     let is_kept = match table.lookup(session.client, request.key, session.seq) {
         Lookup::Executed(Remembered::Reply(cached)) => {
             Some(cached.index) == reply.index
@@ -430,7 +452,7 @@ fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> H
     };
     invariant!(
         is_kept,
-        "a session keeps the reply to each write and each refusal"
+        "a session must cache the reply to each write and refusal"
     );
     Ok(())
 }

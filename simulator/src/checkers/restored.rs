@@ -1,11 +1,11 @@
-//! A replica that continues from a snapshot behaves like the one that has taken it
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
-//! docs/internals/protocol/invariants.md#same-log-same-state).
+//! A replica restored from a snapshot behaves like the one that took it.
 //!
-//! A second applier lags behind the original, like a follower that was away. It restores a snapshot
-//! when the original takes one, and at random indices. Then it executes the next entries too, and
-//! must send the same packets and reach the same state. So the check also covers state that both
-//! the snapshot and the state hash lack.
+//! A second applier trails the original like a lagging follower. It restores a snapshot whenever
+//! the original takes one, and at random indexes, and must then send the same packets and reach the
+//! same state over the next entries. This also catches state that is missing from both the snapshot
+//! and the state hash.
+//!
+//! See docs/internals/protocol/invariants.md#same-log-same-state.
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Effect, Work};
@@ -19,27 +19,25 @@ use super::self_check;
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// Mean number of entries between two random snapshots.
-const PAUSE: u32 = 128;
-/// Number of entries that the restored applier executes after each snapshot, before the states are
-/// compared.
-const FOLLOWED: u64 = 16;
+/// Mean number of entries between random snapshots.
+const RESTORE_INTERVAL: u32 = 128;
+/// Number of entries to execute after a restore before comparing the states.
+const FOLLOW_ENTRIES: u64 = 16;
 
-/// A second applier that is restored from snapshots of the original one, to check that both then
-/// behave alike.
+/// A copy of an applier that is repeatedly restored from the original's snapshots.
 #[derive(Debug)]
 pub struct Restored {
     node: NodeId,
     copy: Applier,
     rng: SmallRng,
-    /// Index of the last snapshot, while the copy follows the original.
+    /// Index of the restored snapshot, while the copy is following the original.
     since: Option<LogIndex>,
-    /// Whether the copy is to be restored from a new snapshot at the original's next flush.
+    /// Whether to restore a new snapshot at the original's next flush.
     is_due: bool,
 }
 
 impl Restored {
-    /// Creates the copy for an applier with this service and this configuration.
+    /// Creates the copy with its own instance of the service.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, rng: SmallRng) -> Self {
         Self {
             node: config.me,
@@ -50,39 +48,40 @@ impl Restored {
         }
     }
 
-    /// Stops following the original, whose state is replaced or no longer follows from the log.
+    /// Stops following an original whose state was replaced or no longer results from the log.
     pub fn lose_track(&mut self) {
-        (self.since, self.is_due) = (None, false);
+        self.since = None;
+        self.is_due = false;
     }
 
-    /// Restores the present state of the original, unless the copy follows an earlier snapshot. No
-    /// reply of the original may wait for a flush.
+    /// Restores the original's current state, unless the copy is still following an earlier
+    /// snapshot. The original must have no unflushed replies.
     ///
     /// # Errors
-    /// The copy cannot restore the snapshot, or has another state afterwards.
+    /// Fails if the snapshot can't be restored or produces a different state.
     pub fn restore(&mut self, original: &Applier) -> Result {
-        // The original is behind while it executes its log again, after a skipped entry.
+        // The original falls behind when it re-executes its log to skip an entry.
         if self.since.is_some() || self.copy.applied() > original.applied() {
             return Ok(());
         }
+
         self.copy.flush(&mut |_, _| ());
         let snapshot = original.snapshot();
         self.since = Some(original.applied());
         self.copy
             .restore(&mut &snapshot[..])
-            .map_err(|error| self.violation(error.to_string()))?;
-        _ = self
-            .copy
-            .handle(Work::Epoch(original.membership_epoch()), &mut |_, _| ());
+            .map_err(|error| self.violation(format!("failed to load it: {error}")))?;
+        let epoch = Work::Epoch(original.membership_epoch());
+        _ = self.copy.handle(epoch, &mut |_, _| ());
+
         self_check::applier(self.node, &self.copy)?;
         self.compare(original, &snapshot)
     }
 
-    /// Lets the copy execute `work`, and compares the result with the `effect` and `packets` of the
-    /// original.
+    /// Executes `work` on the copy, expecting the original's `effect` and `packets`.
     ///
     /// # Errors
-    /// The copy gets a different result.
+    /// Fails if the results differ.
     pub fn follow(
         &mut self,
         work: &Work,
@@ -91,18 +90,21 @@ impl Restored {
         original: &Applier,
     ) -> Result {
         self.is_due = false;
-        // The address belongs to the process and not to its state. So the original still has it
-        // when it executes the entry again after a panic.
+        // The address is process state rather than replicated state, so the original still has it
+        // when it re-executes the entry after a panic.
         if matches!(work, Work::ReplyAt(..)) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());
         }
+
         let is_entry = matches!(work, Work::Apply(_));
         let Some(since) = self.since else {
-            self.is_due = is_entry && original.is_at_index() && self.rng.random_ratio(1, PAUSE);
+            self.is_due =
+                is_entry && original.is_at_index() && self.rng.random_ratio(1, RESTORE_INTERVAL);
             return Ok(());
         };
-        // These depend on what this process has sent before, which no snapshot contains.
+
+        // These depend on what the process sent earlier, which isn't in any snapshot.
         if matches!(
             work,
             Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }
@@ -112,6 +114,7 @@ impl Restored {
         if matches!(work, Work::LocalRead { .. }) {
             return Ok(());
         }
+
         let mut sent = Vec::new();
         let found = self
             .copy
@@ -119,58 +122,58 @@ impl Restored {
         if found != Ok(effect) || sent != packets {
             let index = original.applied();
             return Err(self.violation(format!(
-                "at index {index} it has {found:?} and {sent:?}, not {packets:?}"
+                "produced {found:?} and {sent:?} at index {index}, expected {packets:?}"
             )));
         }
-        if is_entry && original.applied() >= since + FOLLOWED {
+
+        if is_entry && original.applied() >= since + FOLLOW_ENTRIES {
             self.compare(original, &original.snapshot())?;
             self.since = None;
         }
         Ok(())
     }
 
-    /// Flushes the copy, and compares its replies with the `replies` that a flush of the original
-    /// has sent.
+    /// Flushes the copy, expecting the `replies` that the original flushed.
     ///
     /// # Errors
-    /// The copy sends different replies, or cannot be restored.
+    /// Fails if the replies differ or a scheduled restore fails.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| {
-            sent.extend(bundles::has_replies(&packet).then_some((to, packet)))
+            if bundles::has_replies(&packet) {
+                sent.push((to, packet));
+            }
         });
         if self.since.is_some() && sent != replies {
             return Err(self.violation(format!(
-                "at index {} it sends {sent:?}, not {replies:?}",
+                "sent {sent:?} at index {}, expected {replies:?}",
                 original.applied()
             )));
         }
+
         if std::mem::take(&mut self.is_due) {
-            self.restore(original)
-        } else {
-            Ok(())
+            self.restore(original)?;
         }
+        Ok(())
     }
 
-    /// Compares the state of the copy with that of the original. `snapshot` is a current snapshot
-    /// of the original.
+    /// Compares the copy with the original and its current `snapshot`.
     fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
-        let facts = |of: &Applier| {
-            (
-                of.state_hash(),
-                of.messages(),
-                of.sessions().len(),
-                of.sessions().cached_bytes(),
-            )
-        };
-        let is_equal = facts(&self.copy) == facts(original)
-            && self.copy.timers() == original.timers()
-            && self.copy.settings() == original.settings()
-            && self.copy.snapshot() == snapshot;
+        let copy = &self.copy;
+        let is_equal = copy.state_hash() == original.state_hash()
+            && copy.messages() == original.messages()
+            && copy.sessions().len() == original.sessions().len()
+            && copy.sessions().cached_bytes() == original.sessions().cached_bytes()
+            && copy.timers() == original.timers()
+            && copy.settings() == original.settings()
+            && copy.snapshot() == snapshot;
         if is_equal {
             Ok(())
         } else {
-            Err(self.violation(format!("its state differs at index {}", original.applied())))
+            Err(self.violation(format!(
+                "has a different state at index {}",
+                original.applied()
+            )))
         }
     }
 

@@ -1,18 +1,16 @@
-//! docs/internals/protocol/flow-control.md Behaviour of a router, checked by the packets that reach
-//! and leave it.
+//! Checks a router by watching its packets (see docs/internals/protocol/flow-control.md).
 //!
-//! - It forwards requests only to registered, live workers, and all packets of a request to the
-//!   same worker.
-//! - With `jbsq` no worker has more unanswered requests than the bound.
-//! - It does not refuse a request that it has forwarded, and no request waits while a worker is
-//!   free.
-//! - It removes a worker only if that process leaves or is silent.
+//! A router must:
 //!
-//! The checker keeps its own records, which know less than the router. A request counts as answered
-//! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. It is
-//! forgotten exactly at its deadline, even while the router is paused. A packet starts no new
-//! record if the router takes it for a copy, and the worker did get that request earlier. So the
-//! records never show more unanswered requests than the router knows of.
+//! - forward only to registered, live workers, and all packets of a request to the same one;
+//! - with `jbsq`, keep each worker's unanswered requests within the bound;
+//! - never reject a request that it has forwarded, or queue one while a worker is free;
+//! - remove a worker only if it leaves or goes silent.
+//!
+//! The checker never counts more unanswered requests than the router. It treats a request as
+//! answered once any FEEDBACK from its worker mentions it, whatever the FEEDBACK's number, and
+//! forgets it exactly at its deadline, even while the router is paused. It also ignores a packet
+//! that the router regards as a duplicate, if that worker did receive the request earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,23 +24,21 @@ use r2p2::{Address, Instant};
 
 use super::violation::{Result, Violation};
 
-/// Grace period for eviction: a router that was paused processes its waiting packets first, and
-/// evicts silent workers only then.
+/// Grace period for eviction, because a paused router drains its socket before evicting workers.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// The checker's records of one router process: its workers, and the requests that it has
-/// forwarded.
+/// Tracks the workers and forwarded requests of one router process.
 #[derive(Debug)]
 pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
-    /// Address and epoch of the processes that a successor has replaced in the router.
+    /// Address and epoch of worker processes that have been superseded.
     replaced: BTreeSet<(Address, u64)>,
-    /// Worker of each unanswered request, and the time of forwarding.
-    passed: BTreeMap<RpcId, (Address, Instant)>,
-    /// All requests that the workers' present processes have got.
+    /// Unanswered requests.
+    passed: BTreeMap<RpcId, Assignment>,
+    /// All requests that the current worker processes have received.
     seen: BTreeSet<(Address, RpcId)>,
-    /// The router's counter `packets_of_known_requests` after its previous step.
+    /// The router's `packets_of_known_requests` counter after its previous step.
     copies: u64,
 }
 
@@ -50,20 +46,25 @@ pub struct Routing {
 struct Worker {
     epoch: u64,
     heard: Instant,
-    /// Whether the router has removed the worker for its silence.
+    /// Whether the router has evicted the worker for being silent.
     is_evicted: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Assignment {
+    worker: Address,
+    forwarded_at: Instant,
+}
+
 impl Routing {
-    /// Creates the records for a new process, which knows no worker.
+    /// Creates a checker for a new router process.
     pub fn new(config: &RouterConfig) -> Self {
-        let (workers, replaced, passed, seen) = Default::default();
         Self {
             config: config.clone(),
-            workers,
-            replaced,
-            passed,
-            seen,
+            workers: BTreeMap::new(),
+            replaced: BTreeSet::new(),
+            passed: BTreeMap::new(),
+            seen: BTreeSet::new(),
             copies: 0,
         }
     }
@@ -73,49 +74,40 @@ impl Routing {
         let Ok(packet) = Packet::new_checked(packet) else {
             return;
         };
-        let answered = Answered::of(&packet);
-        let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else {
+        if packet.kind() != MessageType::Feedback {
+            return;
+        }
+        let Ok(answered) = Answered::of(&packet) else {
             return;
         };
-        let present = self
-            .workers
-            .get(&from)
-            .filter(|worker| !worker.is_evicted)
-            .map(|worker| worker.epoch);
-        let is_late = |epoch| {
-            present.is_some_and(|present| present != epoch)
-                && self.replaced.contains(&(from, epoch))
-        };
-        if let Some(answered) = answered.filter(|answered| answered.registers) {
-            // Such a registration is no sign of life either.
-            if is_late(answered.epoch) {
+
+        if let Some(answered) = answered
+            && answered.registers
+        {
+            // A late registration from a superseded process isn't a sign of life either.
+            if self.is_superseded(from, answered.epoch) {
                 return;
             }
-            let known = self.workers.insert(
-                from,
-                Worker {
-                    epoch: answered.epoch,
-                    heard: now,
-                    is_evicted: false,
-                },
-            );
-            if known.is_none_or(|known| known.epoch != answered.epoch) {
-                self.replaced.extend(present.map(|epoch| (from, epoch)));
-                self.forget(from);
-            }
+            self.register(now, from, answered.epoch);
         }
         if let Some(worker) = self.workers.get_mut(&from) {
             worker.heard = now;
         }
+
         for item in packet.payload().chunks(Feedback::LEN) {
             let Ok(Feedback { rid, client }) = Feedback::parse(item) else {
                 continue;
             };
             let rpc = RpcId { client, rid };
-            if self.passed.get(&rpc).is_some_and(|(at, _)| *at == from) {
+            if self
+                .passed
+                .get(&rpc)
+                .is_some_and(|request| request.worker == from)
+            {
                 self.passed.remove(&rpc);
             }
         }
+
         let epoch = self.workers.get(&from).map(|worker| worker.epoch);
         if answered.is_some_and(|answered| answered.leaves && Some(answered.epoch) == epoch) {
             self.workers.remove(&from);
@@ -123,103 +115,132 @@ impl Routing {
         }
     }
 
-    /// Checks the packets `said` that the router has sent in its last step.
+    fn current_epoch(&self, address: Address) -> Option<u64> {
+        match self.workers.get(&address) {
+            Some(worker) if !worker.is_evicted => Some(worker.epoch),
+            _ => None,
+        }
+    }
+
+    fn is_superseded(&self, address: Address, epoch: u64) -> bool {
+        self.current_epoch(address)
+            .is_some_and(|current| current != epoch)
+            && self.replaced.contains(&(address, epoch))
+    }
+
+    fn register(&mut self, now: Instant, address: Address, epoch: u64) {
+        let predecessor = self.current_epoch(address);
+        let worker = Worker {
+            epoch,
+            heard: now,
+            is_evicted: false,
+        };
+        let known = self.workers.insert(address, worker);
+        if known.is_some_and(|known| known.epoch == epoch) {
+            return;
+        }
+
+        if let Some(predecessor) = predecessor {
+            self.replaced.insert((address, predecessor));
+        }
+        self.forget(address);
+    }
+
+    /// Checks the packets that the router `sent` in its last step.
     ///
     /// # Errors
-    /// The router has broken one of the rules in the module documentation.
-    pub fn check(&mut self, now: Instant, router: &Router, said: &[(To, Bytes)]) -> Result {
+    /// Fails if the router broke a rule in the [module documentation](self).
+    pub fn check(&mut self, now: Instant, router: &Router, sent: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
-        // Another worker may receive the requests of an evicted one.
-        let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
-        self.passed
-            .retain(|_, (at, since)| now < *since + deadline && there(*at));
-        self.workers
-            .iter_mut()
-            .for_each(|(at, worker)| worker.is_evicted = !there(*at));
+        // An evicted worker's requests may be reassigned.
+        self.passed.retain(|_, request| {
+            now < request.forwarded_at + deadline && has_worker(router, request.worker)
+        });
+        for (address, worker) in &mut self.workers {
+            worker.is_evicted = !has_worker(router, *address);
+        }
+
         let copies = router.counters().packets_of_known_requests;
         let is_copy = std::mem::replace(&mut self.copies, copies) != copies;
-        for (to, packet) in said {
-            let To::One(to) = to else { continue };
+        for (to, packet) in sent {
+            let To::One(to) = *to else { continue };
             let Ok(header) =
                 Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet))
             else {
                 continue;
             };
+
+            let rid = header.rid;
             match (header.kind, header.extensions.forwarded) {
                 (MessageType::Request, Some(forwarded)) => {
-                    self.passes(
-                        now,
-                        *to,
-                        RpcId {
-                            client: forwarded.client,
-                            rid: header.rid,
-                        },
-                        is_copy,
-                    )?;
+                    let rpc = RpcId {
+                        client: forwarded.client,
+                        rid,
+                    };
+                    self.check_forwarded(now, to, rpc, is_copy)?;
                 }
                 (MessageType::Drop, _) => {
-                    let rpc = RpcId {
-                        client: *to,
-                        rid: header.rid,
-                    };
-                    if let Some((worker, _)) = self.passed.get(&rpc) {
-                        return Err(Violation::ForwardedRequestRefused {
-                            rpc,
-                            worker: *worker,
-                        });
+                    let rpc = RpcId { client: to, rid };
+                    if let Some(&Assignment { worker, .. }) = self.passed.get(&rpc) {
+                        return Err(Violation::ForwardedRequestRefused { rpc, worker });
                     }
                 }
                 _ => {}
             }
         }
-        let free =
+
+        self.check_queue(router)
+    }
+
+    fn check_queue(&self, router: &Router) -> Result {
+        let waiting = router.waiting();
+        if waiting == 0 || router.in_flight() >= self.config.in_flight_max {
+            return Ok(());
+        }
+
+        let is_free =
             |unanswered| self.config.choice != Choice::Jbsq || unanswered < self.config.bound;
-        let idle = router.workers().find(|(_, unanswered)| free(*unanswered));
-        match idle
-            .filter(|_| router.waiting() > 0 && router.in_flight() < self.config.in_flight_max)
+        match router
+            .workers()
+            .find(|(_, unanswered)| is_free(*unanswered))
         {
-            Some((worker, _)) => Err(Violation::WaitsDespiteFreeWorker {
-                worker,
-                waiting: router.waiting(),
-            }),
+            Some((worker, _)) => Err(Violation::WaitsDespiteFreeWorker { worker, waiting }),
             None => Ok(()),
         }
     }
 
-    /// Checks the workers that the router knows after a step.
+    /// Checks the router's set of workers after a step.
     ///
     /// # Errors
-    /// The router lacks a worker that has registered, and that has neither left nor been silent.
+    /// Fails if it dropped a registered worker that neither left nor went silent.
     pub fn check_workers(&mut self, now: Instant, router: &Router) -> Result {
-        let is_known = |at: &Address| router.workers().any(|(worker, _)| worker == *at);
-        let is_permitted = |at: &Address| {
-            self.config
+        let config = &self.config;
+        for (&address, worker) in &self.workers {
+            let is_live = now < worker.heard + config.silence;
+            let is_permitted = config
                 .permitted
                 .as_ref()
-                .is_none_or(|all| all.contains(at))
-        };
-        let mut live = self
-            .workers
-            .iter()
-            .filter(|(_, worker)| now < worker.heard + self.config.silence);
-        if let Some((&worker, _)) = live
-            .find(|&(at, _)| is_permitted(at) && !is_known(at) && self.config.servers.is_empty())
-        {
-            return Err(Violation::WorkerForgotten { worker });
+                .is_none_or(|permitted| permitted.contains(&address));
+            if is_live && is_permitted && !has_worker(router, address) && config.servers.is_empty()
+            {
+                return Err(Violation::WorkerForgotten { worker: address });
+            }
         }
-        self.workers.retain(|at, _| is_known(at));
+
+        self.workers
+            .retain(|address, _| has_worker(router, *address));
         Ok(())
     }
 
-    fn passes(&mut self, now: Instant, to: Address, rpc: RpcId, is_copy: bool) -> Result {
-        let there = self
+    fn check_forwarded(&mut self, now: Instant, to: Address, rpc: RpcId, is_copy: bool) -> Result {
+        let is_live = self
             .workers
             .get(&to)
             .is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
-        if !there {
+        if !is_live {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
         }
-        if let Some(&(first, _)) = self.passed.get(&rpc) {
+        if let Some(&Assignment { worker: first, .. }) = self.passed.get(&rpc) {
             return if first == to {
                 Ok(())
             } else {
@@ -230,12 +251,24 @@ impl Routing {
                 })
             };
         }
+
         let was_seen = !self.seen.insert((to, rpc));
         if was_seen && is_copy {
             return Ok(());
         }
-        self.passed.insert(rpc, (to, now));
-        let unanswered = self.passed.values().filter(|(at, _)| *at == to).count();
+
+        self.passed.insert(
+            rpc,
+            Assignment {
+                worker: to,
+                forwarded_at: now,
+            },
+        );
+        let unanswered = self
+            .passed
+            .values()
+            .filter(|request| request.worker == to)
+            .count();
         if self.config.choice == Choice::Jbsq && unanswered > self.config.bound {
             return Err(Violation::WorkerOverloaded {
                 worker: to,
@@ -247,9 +280,13 @@ impl Routing {
     }
 
     fn forget(&mut self, worker: Address) {
-        self.passed.retain(|_, (at, _)| *at != worker);
-        self.seen.retain(|(at, _)| *at != worker);
+        self.passed.retain(|_, request| request.worker != worker);
+        self.seen.retain(|(address, _)| *address != worker);
     }
+}
+
+fn has_worker(router: &Router, address: Address) -> bool {
+    router.workers().any(|(worker, _)| worker == address)
 }
 
 #[cfg(test)]
@@ -293,7 +330,7 @@ mod tests {
             .unwrap()
     }
 
-    /// Returns the records and the router for workers with a bound of one request.
+    /// Returns a checker and a router that allows one request per worker.
     fn records() -> (Routing, Router) {
         let config = RouterConfig {
             bound: 1,
@@ -339,6 +376,7 @@ mod tests {
             passes(&mut records, &router, at(1), 2, 1),
             Err(Violation::WorkerOverloaded { .. })
         ));
+
         let answered = |rid| {
             write_feedback(&Feedback {
                 rid,
@@ -353,6 +391,7 @@ mod tests {
             matches!(refused, Err(Violation::ForwardedRequestRefused { .. })),
             "only its own worker can answer a request"
         );
+
         records.receive_feedback(at(1), worker(1), &answered(1));
         assert_eq!(passes(&mut records, &router, at(1), 2, 1), Ok(()));
         assert_eq!(
@@ -374,6 +413,7 @@ mod tests {
         let registration = Outbox::new(1).registration(false);
         records.receive_feedback(at(0), worker(1), &registration);
         router.handle_packet(at(0), worker(1), &registration);
+
         // After its pause, the router handles the waiting packets before the timeout.
         let step = |(ms, rid): (u64, Option<u16>)| {
             match rid {

@@ -1,6 +1,6 @@
-//! State-machine safety: every node executes the same entries in log order, with the same repliers
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#the-replier-never-changes).
+//! State-machine safety: all nodes execute the same entries in log order, with the same repliers.
+//!
+//! See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +16,17 @@ use super::violation::{Result, Violation};
 #[derive(Debug, Default)]
 pub struct SameLog {
     entries: BTreeMap<Place, Entry>,
-    /// For each node: the log index and position in the bundle of the operation that it must
-    /// execute next.
+    /// The operation that each node must execute next.
     next: BTreeMap<NodeId, Place>,
 }
 
 impl SameLog {
-    /// Records that a new process starts as `node`. It must execute from index 1, unless it
-    /// installs a snapshot first.
+    /// Records a restart, after which the node must start at index 1 or install a snapshot.
     pub fn started(&mut self, node: NodeId) {
         self.next.remove(&node);
     }
 
-    /// Records that a node has installed a snapshot of everything up to `index`.
+    /// Records that a node has installed a snapshot at `index`.
     pub fn installed(&mut self, node: NodeId, index: LogIndex) {
         self.next.insert(node, (index + 1, 0));
     }
@@ -36,8 +34,7 @@ impl SameLog {
     /// Checks an entry that a node executes, or one operation of a bundle.
     ///
     /// # Errors
-    /// The entry is not the next one, or differs from the one that another node executed at this
-    /// index.
+    /// Fails if it's out of order, or differs from what another node executed there.
     pub fn applied(
         &mut self,
         node: NodeId,
@@ -52,10 +49,16 @@ impl SameLog {
         };
         let expected = self.next.insert(node, next).unwrap_or((1, 0));
         if place != expected {
+            let (next_index, next_position) = expected;
+            let previous = if next_position == 0 {
+                next_index - 1
+            } else {
+                next_index
+            };
             return Err(Violation::OutOfOrder {
                 node,
                 index,
-                previous: expected.0 - u64::from(expected.1 == 0),
+                previous,
             });
         }
         let known = *self.entries.entry(place).or_insert(*entry);
@@ -63,11 +66,12 @@ impl SameLog {
         if known == *entry {
             return Ok(());
         }
-        if (Entry {
+
+        let with_same_replier = Entry {
             replier: entry.replier,
             ..known
-        }) == *entry
-        {
+        };
+        if with_same_replier == *entry {
             return Err(Violation::RepliersDiffer {
                 node,
                 index,

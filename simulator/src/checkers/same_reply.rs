@@ -1,13 +1,13 @@
-//! Checks that all replies to one write are equal, including the entry that they name. Replies to a
-//! read may differ, but not if they name the same entry: each is the state at that entry
-//! (docs/internals/protocol/invariants.md#consistent-replies).
+//! All replies to a write are equal, including their entry index.
 //!
-//! A read in the middle of a bundle sees the state before the later operations. A copy of it that
-//! runs as a direct read sees the state after them, and names the same entry. So such a read may
-//! have two replies.
+//! Replies to a read may differ only if their entry indexes do. See
+//! docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! Only successes, service errors and refusals count as replies here. Replies of several packets
-//! are not compared, because nodes may split them differently.
+//! The exception is a read in the middle of a bundle, which may have two replies: it runs before
+//! the rest of the bundle, while a copy served as a direct read runs after it, at the same index.
+//!
+//! Only successes, service errors and refusals are compared, and only if they fit in one packet,
+//! because nodes may split larger replies differently.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::Entry;
@@ -18,16 +18,17 @@ use super::recent::{HISTORY_MAX, Recent};
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// First reply to every write, and to every read at every index.
+/// Client, seq and entry index. A write's index is `None`, as it has one reply regardless of the
+/// entry.
+type ReplyKey = (u64, u64, Option<LogIndex>);
+
+/// The first reply to each write, and to each read at each index.
 #[derive(Debug, Default)]
 pub struct SameReply {
-    /// First replies by (client, seq, index of the entry). For a write the index is always `None`,
-    /// so that there is one reply whatever entry it names.
-    replies: Recent<(u64, u64, Option<LogIndex>), Reply, HISTORY_MAX>,
+    replies: Recent<ReplyKey, Reply, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
-    /// Reads in the middle of a bundle, by (client, seq, index of the entry). Each may have two
-    /// different replies; the value is the second, once it is seen.
-    inner_reads: Recent<(u64, u64, Option<LogIndex>), Option<Vec<u8>>, HISTORY_MAX>,
+    /// Reads in the middle of a bundle, with their second reply once it has been seen.
+    inner_reads: Recent<ReplyKey, Option<Vec<u8>>, HISTORY_MAX>,
 }
 
 #[derive(Debug)]
@@ -41,16 +42,19 @@ struct Reply {
 impl SameReply {
     /// Records an entry that any node executes.
     pub fn ordered(&mut self, entry: &Entry) {
-        if let (true, Some(session)) = (entry.read_only, entry.request.session) {
+        if entry.read_only
+            && let Some(session) = entry.request.session
+        {
             self.reads
                 .get_or_insert_with((session.client, session.seq), || ());
         }
     }
 
-    /// Records an operation that is not the last of the bundle at `index`. If it is a read, it may
-    /// have two different replies.
+    /// Records an operation that isn't the last in the bundle at `index`.
     pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
-        if let (true, Some(session)) = (entry.read_only, entry.request.session) {
+        if entry.read_only
+            && let Some(session) = entry.request.session
+        {
             self.inner_reads
                 .get_or_insert_with((session.client, session.seq, Some(index)), || None);
         }
@@ -59,35 +63,37 @@ impl SameReply {
     /// Checks a packet that a node sends to a client.
     ///
     /// # Errors
-    /// The reply to a write differs from an earlier one, or the reply to a read from an earlier one
-    /// for the same entry.
+    /// Fails if a reply contradicts an earlier one.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        bundles::operations(packet)
-            .try_for_each(|(header, payload)| self.replies(node, &header, payload))
+        for (header, payload) in bundles::operations(packet) {
+            self.check_reply(node, &header, payload)?;
+        }
+        Ok(())
     }
 
-    fn replies(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
-        // A refusal is the reply of its operation too, so no other copy may be executed.
+    fn check_reply(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
+        // A refusal counts as the operation's reply, so no other copy may be executed.
         let is_reply = matches!(
             header.extensions.status,
             None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused)
         );
-        let whole = header.first && header.last;
+        let is_whole = header.first && header.last;
         let Some(session) = header.extensions.session else {
             return Ok(());
         };
         // Replies to session updates say nothing about a write.
         let is_update = session.client != 0 && session.seq == 0;
-        if header.kind != MessageType::Response || !is_reply || !whole || is_update {
+        if header.kind != MessageType::Response || !is_reply || !is_whole || is_update {
             return Ok(());
         }
+
         let client = session.client;
         let seq = session.seq;
         let index = header.extensions.entry_index;
         let is_read = self.reads.contains(&(client, seq));
-        // Only the first reply to a request for a session explains what is wrong with the client.
+        // Only the first reply to a session request explains what's wrong with the client.
         let body = if index == Some(client) { &[] } else { payload };
-        let key = (client, seq, index.filter(|_| is_read));
+        let key = (client, seq, if is_read { index } else { None });
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
         let first = self.replies.get_or_insert_with(key, || Reply {
             by: node,
@@ -95,21 +101,21 @@ impl SameReply {
             body: body.to_vec(),
             is_refusal,
         });
-        // A refusal that has left the cache names neither its entry nor its reason.
+
+        // A refusal evicted from the cache has lost both its entry index and its reason.
         let is_evicted =
             is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
         if is_evicted || (first.index, &first.body[..]) == (index, body) {
             return Ok(());
         }
-        if self.inner_reads.contains(&key)
-            && self
-                .inner_reads
-                .get_or_insert_with(key, || None)
-                .get_or_insert_with(|| body.to_vec())
-                == body
-        {
-            return Ok(());
+
+        if self.inner_reads.contains(&key) {
+            let second = self.inner_reads.get_or_insert_with(key, || None);
+            if second.get_or_insert_with(|| body.to_vec()) == body {
+                return Ok(());
+            }
         }
+
         Err(Violation::RepliesDiffer {
             client,
             seq,

@@ -1,6 +1,7 @@
-//! Equal logs lead to equal states: the hashes of service and session table agree at equal indices
-//! (docs/internals/protocol/invariants.md#same-log-same-state). Programs of different versions may
-//! hash an equal state differently (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Equal logs produce equal states (see docs/internals/protocol/invariants.md#same-log-same-state).
+//!
+//! The hashes of the service and session table are compared only between builds of the same
+//! version, because different versions may hash the same state differently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,36 +11,35 @@ use hovercraft_core::{LogIndex, NodeId};
 use super::recent::bound;
 use super::violation::{Result, Violation};
 
-/// State hash at every index, for each version of the program.
+/// The state hash at each index, per build version.
 #[derive(Debug, Default)]
 pub struct SameState {
     hashes: BTreeMap<(LogIndex, u32), u64>,
-    /// Nodes whose service a scenario damages on purpose.
+    /// Nodes whose service a scenario corrupts on purpose.
     pub(super) exempt: BTreeSet<NodeId>,
-    /// Nodes whose state has at some time been damaged by a randomly injected fault.
+    /// Nodes whose state a random fault has ever corrupted.
     damaged: BTreeSet<NodeId>,
-    /// Nodes that an operator has told to take the leader's state, in a dispute over differing
-    /// state hashes.
-    pub(super) deferring: BTreeSet<NodeId>,
-    /// Nodes that knew that their state had diverged when they last had no pending output.
+    /// Nodes that an operator told to adopt the leader's state after a hash mismatch.
+    pub(super) adopting: BTreeSet<NodeId>,
+    /// Nodes that knew they had diverged when they were last idle.
     quarantined: BTreeSet<NodeId>,
 }
 
 impl SameState {
-    /// Checks the state hash of a node that has executed `index` with the version `program`.
+    /// Checks the state hash of a node that has executed `index` with a build of this `version`.
     ///
     /// # Errors
-    /// Another node had a different hash at this index.
+    /// Fails if another node had a different hash at this index.
     pub fn applied(
         &mut self,
-        (node, program): (NodeId, u32),
+        (node, version): (NodeId, u32),
         index: LogIndex,
         hash: u64,
     ) -> Result {
         if self.exempt.contains(&node) {
             return Ok(());
         }
-        let known = *self.hashes.entry((index, program)).or_insert(hash);
+        let known = *self.hashes.entry((index, version)).or_insert(hash);
         bound(&mut self.hashes);
         if known == hash {
             Ok(())
@@ -53,26 +53,25 @@ impl SameState {
         }
     }
 
-    /// Records that the state of a node is damaged by a fault, on this node or on the source of a
-    /// snapshot.
+    /// Records that a fault corrupted a node's state, directly or through a snapshot.
     pub fn damaged(&mut self, node: NodeId) {
         self.damaged.insert(node);
     }
 
-    /// Records whether a node without further outputs knows that it has diverged.
+    /// Records whether an idle node knows that it has diverged.
     pub fn settled(&mut self, node: NodeId, is_diverged: bool) {
-        _ = if is_diverged {
-            self.quarantined.insert(node)
+        if is_diverged {
+            self.quarantined.insert(node);
         } else {
-            self.quarantined.remove(&node)
-        };
+            self.quarantined.remove(&node);
+        }
     }
 
-    /// Checks a node that gives work to its applier while it knows that its state has diverged.
+    /// Checks a diverged node that dispatches work to its applier.
     ///
     /// # Errors
-    /// The node already knew of the divergence before it scheduled the work.
-    pub fn works_diverged(&self, node: NodeId) -> Result {
+    /// Fails if it knew of the divergence before scheduling the work.
+    pub fn check_diverged_work(&self, node: NodeId) -> Result {
         if self.quarantined.contains(&node) {
             Err(Violation::DivergedWorks { node })
         } else {
@@ -80,16 +79,16 @@ impl SameState {
         }
     }
 
-    /// Checks that a node has a reason to consider its own state at `index` wrong
-    /// (docs/internals/protocol/divergence.md#replicas-that-differ).
+    /// Checks that a node has reason to distrust its own state at `index`.
     ///
     /// # Errors
-    /// It has none: no scenario has damaged a state, and faults have spared this node and damaged
-    /// at most one other. Nor has an operator told this node to take that damaged state.
+    /// Fails unless a scenario corrupted some state, faults corrupted this node or two others, or
+    /// an operator told this node to adopt a corrupted state.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
-        let may_differ =
-            !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
-        let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);
+        let may_differ = !self.exempt.is_empty()
+            || self.damaged.contains(&node)
+            || self.damaged.len() > 1
+            || (!self.damaged.is_empty() && self.adopting.contains(&node));
         if may_differ {
             Ok(())
         } else {
@@ -98,8 +97,7 @@ impl SameState {
     }
 }
 
-/// Returns the hash by which states are compared. If the service has none, it covers at least the
-/// session table.
+/// Returns the state hash, or just that of the session table if the service provides none.
 pub(super) fn hash_of(applier: &Applier) -> u64 {
     applier
         .state_hash()
@@ -144,7 +142,7 @@ mod tests {
         assert_eq!(
             checker.applied((N2, 2), 1, 11),
             Ok(()),
-            "a program of another version"
+            "a build of another version"
         );
     }
 }

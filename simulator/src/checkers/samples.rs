@@ -1,4 +1,4 @@
-//! Nodes, memberships and entries for the tests of the checkers.
+//! Test fixtures for the checkers.
 
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::membership::{Member, MemberRole};
@@ -30,7 +30,7 @@ pub(super) fn with_learner(voters: u16, learner: u16) -> Membership {
     with(voters, learner, MemberRole::Learner { promote: true })
 }
 
-/// Returns a joint membership: nodes 1 to `voters` vote, and `joining` becomes a voter.
+/// Returns a joint membership in which `joining` is added to the voters 1 to `voters`.
 pub(super) fn with_joining(voters: u16, joining: u16) -> Membership {
     with(voters, joining, MemberRole::Joining)
 }

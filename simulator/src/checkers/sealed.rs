@@ -1,17 +1,17 @@
-//! The promises of the protectors (docs/internals/protocol/keys.md), checked for each packet that a
-//! protector seals or passes on:
+//! Checks every packet that a packet protector seals or accepts.
 //!
-//! - No two packets have the same key, salt and number, and no body is readable.
-//! - A protector passes on only packets that a protector has sealed, and only unaltered.
-//! - It passes on each request, announcement and message of a member at most once.
-//! - It passes on none of these from before its own start, or for another receiver.
-//! - The protector of a node passes on a request only if its reply goes to its sender, or is short.
-//!   An attacker who reads the packets to another host can also bring that host's token to the
-//!   sender. The token then proves all that it can.
-//! - During a replacement of keys, a node or a network role knows the key of each packet for it.
-//!   After the last step it accepts no packet under an old key.
+//! - No two packets share a key, salt and number, and no body is readable.
+//! - A protector accepts only unaltered packets that a protector sealed.
+//! - It accepts each request, announcement and member message at most once, and not if it predates
+//!   the protector or is meant for another receiver.
+//! - A node accepts a request only if the reply is small or goes back to the sender. The exception
+//!   is an attacker who reads another host's packets and relays its token to the sender, which is
+//!   beyond what a token can prove.
+//! - During a key rotation, nodes and network roles know the key of every packet meant for them.
+//!   After the last step, they reject packets under an old key.
 //!
-//! The checker reads seals by the layout in the document, without the code of the protectors.
+//! Seals are parsed according to docs/internals/protocol/keys.md, independently of the protectors'
+//! code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,68 +25,61 @@ use super::violation::{Result, Violation};
 use crate::addresses::client_address;
 use crate::flight::Party;
 
-/// How far a sender's clock may be ahead, in microseconds, for a packet protector to still
-/// recognise packets that were sealed before its own start.
+/// How far ahead a sender's clock may be, in microseconds, for a protector to still recognize
+/// packets that predate it.
 const CLOCK_TOLERANCE: WallTime = 1_000_000;
-/// Minimum length of a body, in bytes, at which its ciphertext cannot equal the plaintext by
-/// chance.
-const TELLING_LEN: usize = 8;
-/// Type code of the header extension *forwarded*, which a gateway or router adds to name the
-/// client.
+/// Minimum body length, in bytes, at which ciphertext won't equal plaintext by chance.
+const PLAINTEXT_LEN_MIN: usize = 8;
+/// Type code of the *forwarded* header extension.
 const FORWARDED: u8 = 6;
 /// Offset of the address token in a seal.
 const TOKEN_AT: usize = 36;
 
-/// Identifies one packet protector (the encryption layer of a process) within a run.
+/// Identifies a packet protector (a process's encryption layer) within a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProtectorId(usize);
 
-/// Records of all packet protectors of a run, and of all packets that they have sealed (encrypted
-/// and authenticated).
+/// Tracks all protectors in a run, and the packets that they have sealed.
 #[derive(Debug, Default)]
 pub struct SealedPackets {
     protectors: Vec<ProtectorRecord>,
     packets: BTreeMap<PacketName, PacketRecord>,
-    /// Each address token that a node has issued, with the host to which it has sent the token.
+    /// Issued address tokens, with the host that each was sent to.
     tokens: BTreeSet<(Token, IpAddr)>,
 }
 
-/// The token in a packet's seal with which a client proves that it receives at its address.
+/// A client's proof that it can receive at its address.
 type Token = [u8; 8];
 
 #[derive(Debug)]
 struct ProtectorRecord {
     party: Party,
-    /// Time on the protector's clock at its start.
+    /// Start time on the protector's clock.
     started: WallTime,
-    /// Number of packets that all protectors had sealed before this one started.
+    /// Total number of packets sealed before this protector started.
     packets_before: usize,
-    /// Highest clock time at which the protector has sealed a packet. None of its salts has a later
-    /// timestamp.
+    /// Latest time at which it sealed a packet, which bounds the timestamps in its salts.
     latest: WallTime,
-    /// Number of key replacement steps that the protector's key file has gone through. Three steps
-    /// replace one secret.
+    /// Key rotation steps applied to its key file. Three steps replace one secret.
     steps: u32,
 }
 
 #[derive(Debug)]
 struct PacketRecord {
     sender: Party,
-    /// The only intended receiver of the packet; `None` if it has several.
+    /// `None` if the packet has several receivers.
     receiver: Option<Party>,
-    /// Number of packets that all protectors had sealed before this one.
+    /// Total number of packets sealed before this one.
     position: usize,
     /// Upper bound on the time of the packet's salt.
     salt_time_max: WallTime,
-    /// Number of the cluster secret that the packet's sender uses, from 0. A reply may be sealed
-    /// under an earlier secret.
+    /// The sender's cluster secret, counted from 0. A reply may be sealed under an earlier one.
     secret: u32,
     wire: Bytes,
     passed_by: Vec<ProtectorId>,
 }
 
-/// Identifies a sealed packet by its key name, salt and packet number. These are the first bytes of
-/// its seal, with the flags cleared.
+/// A packet's key name, salt and number: the start of its seal, with the flags cleared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct PacketName([u8; 28]);
 
@@ -103,7 +96,7 @@ impl PacketName {
 }
 
 impl SealedPackets {
-    /// Records that a protector of `party` starts, at the time `now` on its clock.
+    /// Records that a protector starts at `now` on its own clock.
     pub fn started(&mut self, party: Party, now: WallTime) -> ProtectorId {
         self.protectors.push(ProtectorRecord {
             party,
@@ -115,33 +108,34 @@ impl SealedPackets {
         ProtectorId(self.protectors.len() - 1)
     }
 
-    /// Records that the key file of a protector has gone through `steps` steps of key replacement.
-    /// Three steps replace one secret.
+    /// Records that a protector's key file has had `steps` rotation steps, three per secret.
     pub fn has_keys_after(&mut self, protector: ProtectorId, steps: u32) {
         self.protectors[protector.0].steps = steps;
     }
 
-    /// Checks a packet whose key a protector does not know. The check needs a world in which each
-    /// packet arrives only where it was sent.
+    /// Checks a packet whose key a protector doesn't know. Valid only if packets are never
+    /// misdelivered.
     ///
     /// # Errors
-    /// A replacement of keys has locked the sender out too early.
+    /// Fails if a key rotation locked the sender out too early.
     pub fn lacks_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
         let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
-        let Some((name, packet)) =
-            PacketName::of(wire).and_then(|name| Some((name, self.packets.get(&name)?)))
-        else {
+        let Some(name) = PacketName::of(wire) else {
             return Ok(());
         };
-        // A client has one key, and so has a node that asks to be added.
-        let is_for_it = match party {
+        let Some(packet) = self.packets.get(&name) else {
+            return Ok(());
+        };
+        // Clients have only one key, as does a node that asks to join.
+        let needs_key = match party {
             Party::Aggregator(_) => name.has(&[Purpose::Aggregation]),
             Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Reply, Purpose::Refusal]),
             Party::Client(_) | Party::Raw => false,
         };
-        if steps > 0 && is_for_it && (steps / 3..=steps.div_ceil(3)).contains(&packet.secret) {
+        let is_current = (steps / 3..=steps.div_ceil(3)).contains(&packet.secret);
+        if steps > 0 && needs_key && is_current {
             let what = format!(
-                "lacks the key of a packet of {}, after step {steps} of a replacement",
+                "has no key for a packet from {} after rotation step {steps}",
                 packet.sender
             );
             return Err(Violation::SealBroken { party, what });
@@ -149,12 +143,13 @@ impl SealedPackets {
         Ok(())
     }
 
-    /// Checks a packet that a protector has sealed at the time `now` on its clock. `plain` is the
-    /// packet before sealing; `None` if the protector has created the packet itself. `receiver` is
-    /// set if the packet has only one receiver.
+    /// Checks a packet that a protector sealed at `now` on its own clock.
+    ///
+    /// `plain` is the packet before sealing, or `None` if the protector generated it. `receiver` is
+    /// set if there is only one.
     ///
     /// # Errors
-    /// The packet reuses a packet number, or its body is readable.
+    /// Fails if the packet reuses a number or its body is readable.
     pub fn sealed(
         &mut self,
         protector: ProtectorId,
@@ -174,18 +169,18 @@ impl SealedPackets {
                 what: what.to_owned(),
             })
         };
+
         let Some(name) = PacketName::of(wire) else {
-            return broken("sends a packet without a seal");
+            return broken("sent an unsealed packet");
         };
         let is_readable = |plain: &[u8]| {
-            plain.len() >= TELLING_LEN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain)
+            plain.len() >= PLAINTEXT_LEN_MIN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain)
         };
-        if plain
-            .and_then(|plain| plain.get(usize::from(*plain.get(1)?)..))
-            .is_some_and(is_readable)
-        {
-            return broken("sends a body that is not encrypted");
+        let body = plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..));
+        if body.is_some_and(is_readable) {
+            return broken("sent an unencrypted body");
         }
+
         let secret = (protector.steps + 1) / 3;
         let record = PacketRecord {
             sender,
@@ -197,25 +192,26 @@ impl SealedPackets {
             passed_by: Vec::new(),
         };
         match self.packets.insert(name, record) {
-            Some(_) => broken("seals two packets with the same key, salt and number"),
+            Some(_) => broken("sealed two packets with the same key, salt and number"),
             None => Ok(()),
         }
     }
 
-    /// Records the destination of a sealed packet. If the packet is a reply or a challenge to a
-    /// client, its address token counts as issued for `to`.
+    /// Records a sealed packet's destination. A reply or challenge issues its address token to
+    /// `to`.
     pub fn addressed(&mut self, wire: &[u8], to: Address) {
-        if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Reply])) {
-            self.tokens
-                .extend(token_of(wire).map(|token| (token, to.ip())));
+        if let Some(name) = PacketName::of(wire)
+            && name.has(&[Purpose::Reply])
+            && let Some(token) = token_of(wire)
+        {
+            self.tokens.insert((token, to.ip()));
         }
     }
 
-    /// Checks a packet that a protector has accepted and passed on to its process. `wire` is the
-    /// packet as it arrived from the address `from`.
+    /// Checks a packet that a protector accepted. `wire` is the packet as it arrived.
     ///
     /// # Errors
-    /// The protector should have rejected the packet.
+    /// Fails if it should have been rejected.
     pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
         let broken = |what| {
@@ -224,56 +220,63 @@ impl SealedPackets {
                 what,
             })
         };
+
         let Some((name, packet)) =
             PacketName::of(wire).and_then(|name| Some((name, self.packets.get_mut(&name)?)))
         else {
-            return broken("accepts a packet that no protector has sealed".to_owned());
+            return broken("accepted a packet that no protector sealed".to_owned());
         };
         let sender = packet.sender;
-        // A gateway or router has no key for requests. It checks only their seals.
+
+        // A gateway or router can't decrypt requests, so it checks only their seals.
         let is_unopened = protector.party == Party::Gateway && name.has(&[Purpose::Request]);
         if !is_unopened && protected(wire) != protected(&packet.wire) {
-            return broken(format!("accepts a packet of {sender} that was altered"));
+            return broken(format!("accepted an altered packet from {sender}"));
         }
         if packet.secret < protector.steps / 3 {
             return broken(format!(
-                "accepts a packet of {sender} under a key that was dropped"
+                "accepted a packet from {sender} under a retired key"
             ));
         }
-        // The cores recognise old replies and old FEEDBACK by their names (rules 9 and 15).
+
+        // The cores themselves recognize replayed replies and FEEDBACK (rules 9 and 15).
         if name.has(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
             return Ok(());
         }
         if packet.passed_by.contains(&id) {
-            return broken(format!("accepts a packet of {sender} twice"));
+            return broken(format!("accepted a packet from {sender} twice"));
         }
         packet.passed_by.push(id);
-        // A packet from a clock that is ahead can be delivered again when its time has come.
+
+        // A packet from a clock that is far ahead can be replayed once its time has come.
         if packet.position < protector.packets_before
             && packet.salt_time_max <= protector.started + CLOCK_TOLERANCE
         {
             return broken(format!(
-                "accepts a packet that {sender} has sealed before the start of this protector"
+                "accepted a packet that {sender} sealed before this protector started"
             ));
         }
+
         let has_token_for = |at: Address| {
             token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())))
         };
-        if let (Party::Node(_), Party::Client(number)) = (protector.party, sender)
-            && let Some(at) =
-                answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
+        if let Party::Node(_) = protector.party
+            && let Party::Client(number) = sender
+            && let Some(at) = reply_address(wire, from)
+            && at.ip() != client_address(number).ip()
             && (!has_token_for(at) || has_token_for(client_address(number)))
         {
             return broken(format!(
-                "accepts a request of {sender} whose reply goes to {at}"
+                "accepted a request from {sender} whose reply goes to {at}"
             ));
         }
+
         match packet.receiver {
-            // All aggregators have one address.
+            // All aggregators share one address.
             Some(Party::Aggregator(_)) if matches!(protector.party, Party::Aggregator(_)) => Ok(()),
-            // A gateway or router passes packets on to the nodes.
+            // A gateway or router forwards packets to the nodes.
             Some(receiver) if receiver != protector.party && receiver != Party::Gateway => broken(
-                format!("accepts a packet that {sender} has sent to {receiver} alone"),
+                format!("accepted a packet that {sender} sent only to {receiver}"),
             ),
             _ => Ok(()),
         }
@@ -288,34 +291,36 @@ fn token_of(wire: &[u8]) -> Option<Token> {
     seal_of(wire)?[TOKEN_AT..].first_chunk().copied()
 }
 
-/// Returns the address that gets the reply to a request from the address `from`. `None` for a
-/// request for a session or an admin request, which need no address token.
-fn answered_at(wire: &[u8], from: Address) -> Option<Address> {
+/// Returns a request's reply address, or `None` for session and admin requests, which need no
+/// token.
+fn reply_address(wire: &[u8], from: Address) -> Option<Address> {
     let extensions = Packet::new_checked(wire)
         .and_then(|packet| Header::parse(&packet))
         .ok()?
         .extensions;
-    let is_short = extensions.admin
+    let has_small_reply = extensions.admin
         || extensions
             .session
             .is_some_and(|session| session.client == 0);
-    (!is_short).then(|| {
+    if has_small_reply {
+        return None;
+    }
+
+    Some(
         extensions
             .forwarded
-            .map_or(from, |forwarded| forwarded.client)
-    })
+            .map_or(from, |forwarded| forwarded.client),
+    )
 }
 
-/// Returns the bytes of the extension *forwarded* in a packet, which no tag protects. The range is
-/// empty if the packet has no such extension.
+/// Returns the range of a packet's unauthenticated *forwarded* extension, which is empty if it has
+/// none.
 pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
-    HEADER_LEN
-        ..HEADER_LEN
-            + if wire.get(HEADER_LEN) == Some(&FORWARDED) {
-                r2p2::FORWARDED_LEN
-            } else {
-                0
-            }
+    let len = match wire.get(HEADER_LEN) {
+        Some(&FORWARDED) => r2p2::FORWARDED_LEN,
+        _ => 0,
+    };
+    HEADER_LEN..HEADER_LEN + len
 }
 
 /// Returns the parts of a sealed packet that forwarding does not change.
@@ -338,7 +343,8 @@ mod tests {
     /// Returns a packet with a seal of this purpose and number, and a tag.
     fn wire(purpose: Purpose, number: u8) -> Bytes {
         let mut seal = [0; SEALED_KEY_LEN];
-        (seal[5], seal[27]) = (purpose as u8, number);
+        seal[5] = purpose as u8;
+        seal[27] = number;
         [
             &[0xcc, 62, 0, 0, 0, 0, 0, 0, 8, 52][..],
             &seal,
@@ -357,6 +363,7 @@ mod tests {
             checker.passed(two, client_address(0), &packet).is_err(),
             "no protector has sealed it"
         );
+
         assert_eq!(checker.sealed(one, NOW, Some(N2), None, &packet), Ok(()));
         assert!(
             checker
@@ -382,11 +389,12 @@ mod tests {
             let mut checker = SealedPackets::default();
             let mut request = wire(Purpose::Request, 1).to_vec();
             // The request has a single packet.
-            (request[3], request[7]) = (0xc0, 1);
+            request[3] = 0xc0;
+            request[7] = 1;
             let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
-            hosts.iter().for_each(|host| {
-                checker.addressed(&wire(Purpose::Reply, 1), client_address(*host))
-            });
+            for host in hosts {
+                checker.addressed(&wire(Purpose::Reply, 1), client_address(*host));
+            }
             assert_eq!(
                 checker.sealed(client, NOW, None, None, &request.clone().into()),
                 Ok(())

@@ -1,4 +1,4 @@
-//! The invariants that a core states about its own data, in its method `check`.
+//! Runs each core's own `check` method, which verifies its internal invariants.
 
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::Applier;
@@ -6,26 +6,25 @@ use hovercraft_core::applier::Applier;
 use super::violation::{Result, Violation};
 use crate::flight::Party;
 
-/// Interval between two self-checks: in steps for a node or client, in entries for an applier. A
-/// check reads all of the core's state, so running it at every step would slow the simulation down.
+/// Steps (or entries, for an applier) between checks. Each one reads the whole state, so checking
+/// at every step would be too slow.
 pub const EVERY: u64 = 32;
 
-/// Runs the applier's check of its own invariants, for the applier of `node`.
+/// Checks the internal invariants of a node's applier.
 ///
 /// # Errors
-/// An invariant of the applier does not hold.
+/// Fails if one doesn't hold.
 pub fn applier(node: NodeId, applier: &Applier) -> Result {
     let explain = |invariant| {
         format!(
-            "{invariant}: not so in the applier after entry {}",
+            "{invariant} (violated in the applier after entry {})",
             applier.applied()
         )
     };
     judge(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
-/// Counts the steps of one node, client or network role, and runs its invariant check at regular
-/// intervals.
+/// Periodically checks the invariants of a node, client or network role.
 #[derive(Debug)]
 pub struct SelfCheck {
     party: Party,
@@ -33,15 +32,15 @@ pub struct SelfCheck {
 }
 
 impl SelfCheck {
-    /// Creates the checker for a new core of `party`.
+    /// Creates a checker for a new core of `party`.
     pub fn new(party: Party) -> Self {
         Self { party, steps: 0 }
     }
 
-    /// Counts a step of the core, and calls `check` if that is due.
+    /// Counts a step, calling `check` once per [`EVERY`] steps.
     ///
     /// # Errors
-    /// `check` has found an invariant that does not hold.
+    /// Fails if `check` does.
     pub fn run(&mut self, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
         self.steps = (self.steps + 1) % EVERY;
         if self.steps != 0 {
@@ -51,12 +50,12 @@ impl SelfCheck {
     }
 }
 
-/// Runs `check`, the invariant check of a core of `party`, and turns a failure into a violation.
+/// Runs `check`, attributing any failure to `party`.
 ///
 /// # Errors
-/// `check` has found an invariant that does not hold.
+/// Fails if `check` does.
 pub fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
-    // A deliberate mistake must be found by its effect, not by a core that notices it.
+    // A mutant must be caught by its effects, not by the core noticing it.
     #[cfg(feature = "mutations")]
     if hovercraft_core::mutation::active().is_some() {
         return Ok(());

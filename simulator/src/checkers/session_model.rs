@@ -1,6 +1,7 @@
-//! The session table decides as docs/internals/protocol/sessions.md says. This is a second, simple
-//! implementation of these rules. It reads the log, and predicts the effect of every entry, the
-//! contents of the table, and the callbacks of the service.
+//! A simple reference implementation of docs/internals/protocol/sessions.md.
+//!
+//! From the log alone, it predicts each entry's effect, the session table and the service's
+//! callbacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,37 +12,35 @@ use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::{ClientHello, Descriptor, Fit};
 use hovercraft_core::session::{Lookup, SessionLimits, SessionTable};
-use hovercraft_core::{ClientId, LogIndex, SessionEnd};
-use r2p2::wire::SessionTerms;
+use hovercraft_core::{ClientId, LogIndex, SessionEnd, Settings};
+use r2p2::wire::{self, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::bundled::Place;
 use super::violation::{Result, Violation};
 use crate::probe::Action;
 
-/// Minimum expiry time that a client can choose.
+/// The shortest expiry that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 
-/// If the reply cache has always had this many free bytes, it cannot have evicted a reply.
-const ROOM_MIN: usize = 16 << 20;
+/// A reply cache that has always had this many free bytes can't have evicted anything.
+const FREE_BYTES_MIN: usize = 16 << 20;
 
-/// A reference model of the session table: all sessions after the last entry that any node has
-/// executed.
+/// The expected sessions, as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct SessionModel {
     executed: Place,
-    /// Log time (the leader's timestamp in entries) after the last executed entry.
+    /// Log time after the last entry.
     time: Instant,
-    /// The cluster's session expiry time after the last entry; `None` before the first entry.
+    /// The cluster's session expiry, or `None` before the first entry.
     expiry: Option<Duration>,
     sessions: BTreeMap<u64, Session>,
-    /// The version of the service in force.
+    /// The active version of the service.
     service: Arc<Descriptor>,
-    /// Whether the sessions were inherited from an earlier cluster by a restore or recovery. The
-    /// model does not know such sessions.
+    /// Set while the table holds unknown sessions, inherited through a restore or recovery.
     is_inherited: bool,
-    /// The session callbacks that the last entry must cause. The first `expired` of them come
-    /// before the entry's timers.
+    /// The callbacks that the last entry must cause. The first `expired` of them precede its
+    /// timers.
     callbacks: Vec<Action>,
     expired: usize,
     /// Whether the cache may have evicted a reply.
@@ -50,45 +49,55 @@ pub struct SessionModel {
 
 #[derive(Debug)]
 struct Session {
-    /// Number of the key of the client that opened the session.
+    /// The client key that opened the session.
     owner: u32,
-    /// Address of the client in the last entry that used the session.
+    /// The client's address as of the session's last use.
     address: Address,
     is_anonymous: bool,
-    /// Whether the service has learnt of the session.
+    /// Whether the service has been told about the session.
     is_announced: bool,
-    /// Index and log time of the last entry that used the session.
-    used: (LogIndex, Instant),
-    /// Idle time after which the session expires, unless the cluster's expiry time is shorter.
+    last_used_index: LogIndex,
+    last_used_time: Instant,
+    /// Idle timeout, unless the cluster's is shorter.
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
-    /// The client's ClientHello; `None` if that was malformed.
+    /// `None` if the ClientHello was malformed.
     client: Option<ClientHello>,
     fit: Fit,
 }
 
 impl Session {
-    /// Marks the session `id` as known to the service, and returns the `SessionOpened` callback.
-    /// `None` if the service already knows it, or if the session is anonymous or its client is
+    /// Returns the `SessionOpened` callback, unless the session is already announced, anonymous or
     /// incompatible.
     fn announce(&mut self, id: u64) -> Option<Action> {
-        let is_due =
-            !self.is_announced && !self.is_anonymous && !matches!(self.fit, Fit::Foreign(_));
-        self.is_announced |= is_due;
-        is_due.then_some(Action::SessionOpened(ClientId(id)))
+        if self.is_announced || self.is_anonymous || matches!(self.fit, Fit::Foreign(_)) {
+            return None;
+        }
+
+        self.is_announced = true;
+        Some(Action::SessionOpened(ClientId(id)))
     }
 
-    /// Returns the callback for the end of the session `id`, if the service knows the session.
+    /// Returns the `SessionClosed` callback, if the session was announced.
     fn end(&self, id: u64, reason: SessionEnd) -> Option<Action> {
-        self.is_announced
-            .then_some(Action::SessionClosed(ClientId(id), reason))
+        if !self.is_announced {
+            return None;
+        }
+        Some(Action::SessionClosed(ClientId(id), reason))
+    }
+
+    fn touch(&mut self, index: LogIndex, time: Instant, address: Address) {
+        self.last_used_index = index;
+        self.last_used_time = time;
+        self.address = address;
     }
 }
 
 impl SessionModel {
-    /// Creates the model for a cluster that inherits the entries up to `last`. It predicts nothing
-    /// until a later entry begins a timeline, and so ends all sessions.
+    /// Creates a model for a cluster that inherits the entries up to `last`.
+    ///
+    /// It predicts nothing until an entry starts a new timeline, which ends all sessions.
     pub fn after(last: LogIndex) -> Self {
         Self {
             executed: (last, u8::MAX),
@@ -97,17 +106,16 @@ impl SessionModel {
         }
     }
 
-    /// Initialises the service version in force from the settings of a node, unless an entry has
-    /// set a version. In mode `unreplicated` no entry ever does.
+    /// Takes the active version from a node's settings, unless an entry has set one. In
+    /// `unreplicated` mode, none ever does.
     pub fn start_with(&mut self, service: &Arc<Descriptor>) {
         if self.service.version() == 0 && service.version() == 0 {
             self.service = Arc::clone(service);
         }
     }
 
-    /// Checks again whether the typed client of each session is compatible with the service,
-    /// because the version `new` comes into force. Ends the sessions for which that cannot be
-    /// decided.
+    /// Rechecks typed clients against a new active version, ending the sessions whose compatibility
+    /// can't be determined.
     fn change_version(&mut self, new: Arc<Descriptor>) {
         let former = std::mem::replace(&mut self.service, new);
         let new = &self.service;
@@ -115,33 +123,36 @@ impl SessionModel {
         if former_client == new.client_hello() {
             return;
         }
+
         self.sessions.retain(|id, session| {
             let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else {
                 return true;
             };
+
             let is_exact = ClientHello::is_of(client.fingerprint(), new);
             let can_be_judged =
-                is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
-            // The table has only a fingerprint. It must never trust a client that does not fit.
+                is_exact || (session.fit == Fit::Covered && former.is_typed() && new.is_typed());
+            // The table stores only a fingerprint, and must never trust an incompatible client.
             session.fit = match client.fit(new) {
                 Fit::Covered | Fit::Ahead if !is_exact => former_client.fit(new),
                 fit => fit,
             };
-            self.callbacks.extend(if can_be_judged {
+
+            let callback = if can_be_judged {
                 session.announce(*id)
             } else {
                 session.end(*id, SessionEnd::Evicted)
-            });
+            };
+            self.callbacks.extend(callback);
             can_be_judged
         });
     }
 
-    /// Checks the effect of an entry that a node has executed. `body` is that of the entry. Only
-    /// the first execution at each place counts; [`super::at_most_once`] checks that other nodes
-    /// reach the same effect.
+    /// Checks the first execution of an operation. [`super::at_most_once`] covers the other
+    /// replicas.
     ///
     /// # Errors
-    /// The entry had another effect than the rules demand.
+    /// Fails if its effect differs from the prediction.
     pub fn applied(
         &mut self,
         limits: &SessionLimits,
@@ -153,136 +164,31 @@ impl SessionModel {
             return Ok(());
         }
         self.executed = place;
-        let begins = || {
-            hovercraft_core::Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index))
-        };
-        self.is_inherited = self.is_inherited && !(entry.kind == EntryKind::Settings && begins());
+
         if self.is_inherited {
-            return Ok(());
+            let starts_timeline = entry.kind == EntryKind::Settings
+                && Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index));
+            if !starts_timeline {
+                return Ok(());
+            }
+            self.is_inherited = false;
         }
-        self.time = self.time.max(entry.time);
-        let time = self.time;
-        // An entry that changes the expiry time ends sessions by the old one and by the new one.
-        let before = self
-            .expiry
-            .replace(limits.session_expiry)
-            .unwrap_or(Duration::MAX);
-        self.callbacks.clear();
-        self.end_all(SessionEnd::Expired, |_, session| {
-            time.since(session.used.1) >= session.expiry.min(before)
-        });
-        self.expired = self.callbacks.len();
+
+        self.advance(entry.time, limits);
         let expected = match (entry.kind, entry.request.session) {
             (EntryKind::SessionOpen, _) => {
-                let owner = entry.request.key;
-                while self.sessions.len() >= limits.sessions_max {
-                    self.evict(owner);
-                }
-                let SessionTerms {
-                    expiry: own,
-                    is_anonymous,
-                } = SessionTerms::of(entry.request.session);
-                let expiry = if own.is_zero() {
-                    Duration::MAX
-                } else {
-                    own.max(OWN_EXPIRY_MIN)
-                };
-                let client = ClientHello::parse(body);
-                let fit = client
-                    .as_ref()
-                    .map_or(Fit::Foreign(String::new()), |client| {
-                        client.fit(&self.service)
-                    });
-                let mut new = Session {
-                    owner,
-                    address: entry.request.client,
-                    is_anonymous,
-                    is_announced: false,
-                    used: (index, time),
-                    expiry,
-                    first_unacked: 0,
-                    written: BTreeSet::new(),
-                    client,
-                    fit,
-                };
-                self.callbacks.extend(new.announce(index));
-                self.sessions.insert(index, new);
+                self.open(limits, index, entry, body);
                 Effect::SessionOpened
             }
             (EntryKind::Request, Some(request)) => {
-                let executed = match (
-                    entry.read_only,
-                    entry.request.only_reads || entry.request.is_refused,
-                ) {
-                    (true, _) => Effect::ReadElsewhere,
-                    // The model does not know the idempotency keys.
-                    (false, true) if entry.request.is_over_quota && effect == Effect::Duplicate => {
-                        effect
-                    }
-                    (false, true) => Effect::Refused,
-                    (false, false) => Effect::Wrote,
-                };
-                let owned = |session: &&mut Session| session.owner == entry.request.key;
-                match self.sessions.get_mut(&request.client).filter(owned) {
-                    None => Effect::Expired,
-                    Some(session) => {
-                        (session.used, session.address) = ((index, time), entry.request.client);
-                        session.first_unacked = session.first_unacked.max(request.first_unacked);
-                        let first = session.first_unacked;
-                        session.written = session.written.split_off(&first);
-                        match request.seq {
-                            seq if seq < first => Effect::BelowWindow,
-                            seq if seq - first >= limits.seq_window => Effect::AboveWindow,
-                            seq if session.written.contains(&seq) => Effect::Duplicate,
-                            seq if matches!(session.fit, Fit::Foreign(_)) => {
-                                session.written.insert(seq);
-                                Effect::Refused
-                            }
-                            seq => {
-                                if !entry.read_only {
-                                    session.written.insert(seq);
-                                }
-                                executed
-                            }
-                        }
-                    }
-                }
+                self.execute(limits, index, entry, request, effect)
             }
             (EntryKind::Settings, _) => {
-                while self.sessions.len() > limits.sessions_max {
-                    let oldest = self
-                        .sessions
-                        .iter()
-                        .min_by_key(|(_, session)| session.used.0)
-                        .map(|(id, _)| *id);
-                    self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
-                }
-                self.end_all(SessionEnd::Expired, |_, session| {
-                    time.since(session.used.1) >= limits.session_expiry
-                });
-                let hovercraft_core::Settings {
-                    revoked,
-                    timeline,
-                    service,
-                    ..
-                } = hovercraft_core::Settings::parse(body).unwrap_or_default();
-                self.end_all(SessionEnd::Evicted, |_, session| {
-                    revoked.contains(&session.owner) || timeline.begins_at(index)
-                });
-                self.change_version(service);
+                self.apply_settings(limits, index, body);
                 return Ok(());
             }
             (EntryKind::Tick, _) => {
-                for update in TickEntry::parse(body).unwrap_or_default().updates {
-                    let owned = |session: &&mut Session| session.owner == update.key;
-                    let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else {
-                        continue;
-                    };
-                    (session.used, session.address) = ((index, time), update.address);
-                    if let Some(reason) = update.end {
-                        self.end_all(reason, |id, _| id == update.client);
-                    }
-                }
+                self.apply_tick(index, body);
                 return Ok(());
             }
             _ => return Ok(()),
@@ -304,12 +210,142 @@ impl SessionModel {
         }
     }
 
-    /// Compares the session table that a node has after `entry`, the operation at `place`, with the
-    /// model.
+    /// Advances log time and expires idle sessions.
+    fn advance(&mut self, time: Instant, limits: &SessionLimits) {
+        self.time = self.time.max(time);
+        let now = self.time;
+
+        // If this entry changes the expiry, the old one applies here and the new one in
+        // `apply_settings`.
+        let expiry = self
+            .expiry
+            .replace(limits.session_expiry)
+            .unwrap_or(Duration::MAX);
+        self.callbacks.clear();
+        self.end_all(SessionEnd::Expired, |_, session| {
+            now.since(session.last_used_time) >= session.expiry.min(expiry)
+        });
+        self.expired = self.callbacks.len();
+    }
+
+    fn open(&mut self, limits: &SessionLimits, index: LogIndex, entry: &Entry, body: &[u8]) {
+        let owner = entry.request.key;
+        while self.sessions.len() >= limits.sessions_max {
+            self.evict(owner);
+        }
+
+        let terms = SessionTerms::of(entry.request.session);
+        let expiry = if terms.expiry.is_zero() {
+            Duration::MAX
+        } else {
+            terms.expiry.max(OWN_EXPIRY_MIN)
+        };
+        let client = ClientHello::parse(body);
+        let fit = match &client {
+            Some(client) => client.fit(&self.service),
+            None => Fit::Foreign(String::new()),
+        };
+
+        let mut session = Session {
+            owner,
+            address: entry.request.client,
+            is_anonymous: terms.is_anonymous,
+            is_announced: false,
+            last_used_index: index,
+            last_used_time: self.time,
+            expiry,
+            first_unacked: 0,
+            written: BTreeSet::new(),
+            client,
+            fit,
+        };
+        self.callbacks.extend(session.announce(index));
+        self.sessions.insert(index, session);
+    }
+
+    /// Applies a request to its session and returns the expected effect.
+    fn execute(
+        &mut self,
+        limits: &SessionLimits,
+        index: LogIndex,
+        entry: &Entry,
+        request: wire::Session,
+        actual: Effect,
+    ) -> Effect {
+        let session = match self.sessions.get_mut(&request.client) {
+            Some(session) if session.owner == entry.request.key => session,
+            _ => return Effect::Expired,
+        };
+
+        session.touch(index, self.time, entry.request.client);
+        session.first_unacked = session.first_unacked.max(request.first_unacked);
+        session.written = session.written.split_off(&session.first_unacked);
+
+        let seq = request.seq;
+        if seq < session.first_unacked {
+            return Effect::BelowWindow;
+        }
+        if seq - session.first_unacked >= limits.seq_window {
+            return Effect::AboveWindow;
+        }
+        if session.written.contains(&seq) {
+            return Effect::Duplicate;
+        }
+        if matches!(session.fit, Fit::Foreign(_)) {
+            session.written.insert(seq);
+            return Effect::Refused;
+        }
+        if entry.read_only {
+            return Effect::ReadElsewhere;
+        }
+
+        session.written.insert(seq);
+        if !entry.request.only_reads && !entry.request.is_refused {
+            Effect::Wrote
+        } else if entry.request.is_over_quota && actual == Effect::Duplicate {
+            // The model doesn't track idempotency keys.
+            Effect::Duplicate
+        } else {
+            Effect::Refused
+        }
+    }
+
+    fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
+        while self.sessions.len() > limits.sessions_max {
+            let oldest = self.least_recently_used(|_| true);
+            self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
+        }
+
+        let now = self.time;
+        self.end_all(SessionEnd::Expired, |_, session| {
+            now.since(session.last_used_time) >= limits.session_expiry
+        });
+
+        let settings = Settings::parse(body).unwrap_or_default();
+        self.end_all(SessionEnd::Evicted, |_, session| {
+            settings.revoked.contains(&session.owner) || settings.timeline.begins_at(index)
+        });
+        self.change_version(settings.service);
+    }
+
+    fn apply_tick(&mut self, index: LogIndex, body: &[u8]) {
+        for update in TickEntry::parse(body).unwrap_or_default().updates {
+            let session = match self.sessions.get_mut(&update.client) {
+                Some(session) if session.owner == update.key => session,
+                _ => continue,
+            };
+
+            session.touch(index, self.time, update.address);
+            if let Some(reason) = update.end {
+                self.end_all(reason, |id, _| id == update.client);
+            }
+        }
+    }
+
+    /// Compares a node's session table with the model after the operation at `place`.
     ///
     /// # Errors
-    /// A session has ended too early or too late, or the table's record of it differs from the
-    /// model.
+    /// Fails if a session ended too early or too late, or its record differs.
     pub fn compare(
         &mut self,
         place @ (index, _): Place,
@@ -319,6 +355,7 @@ impl SessionModel {
         if !self.is_after(place) {
             return Ok(());
         }
+
         let wrong = |what: String| {
             Err(Violation::WrongSession {
                 what: format!("after index {index}, {what}"),
@@ -326,20 +363,20 @@ impl SessionModel {
         };
         if table.len() != self.sessions.len() {
             return wrong(format!(
-                "{} are open instead of {}",
+                "{} sessions are open, expected {}",
                 table.len(),
                 self.sessions.len()
             ));
         }
+
         // A request changes only its own session.
-        let own = entry
-            .request
-            .session
-            .filter(|_| entry.kind == EntryKind::Request);
-        for (&id, session) in self
-            .sessions
-            .range(own.map_or(0..=u64::MAX, |own| own.client..=own.client))
-        {
+        let (ids, own_seq) = match entry.request.session {
+            Some(own) if entry.kind == EntryKind::Request => {
+                (own.client..=own.client, Some(own.seq))
+            }
+            _ => (0..=u64::MAX, None),
+        };
+        for (&id, session) in self.sessions.range(ids) {
             let Session {
                 owner,
                 address,
@@ -353,24 +390,23 @@ impl SessionModel {
                 Lookup::BelowWindow => seq < first,
                 Lookup::NoSession => false,
             };
-            let mut seqs = [first.saturating_sub(1), first]
-                .into_iter()
-                .chain(own.map(|own| own.seq));
+            let mut seqs = [first.saturating_sub(1), first].into_iter().chain(own_seq);
             if table.owner(id) != Some((address, owner)) || !seqs.all(is_right) {
                 return wrong(format!(
-                    "the table does not have session {id} as {:.400}",
+                    "session {id} in the table differs from {:.400}",
                     format!("{session:?}")
                 ));
             }
         }
-        self.was_full |= table.cached_bytes() + ROOM_MIN > table.limits().cache_bytes_max;
+
+        self.was_full |= table.cached_bytes() + FREE_BYTES_MIN > table.limits().cache_bytes_max;
         let found = table.cached_replies();
         let expected = self
             .sessions
             .values()
-            .map(|of| of.written.len())
+            .map(|session| session.written.len())
             .sum::<usize>();
-        if found > expected || found < expected && !self.was_full {
+        if found > expected || (found < expected && !self.was_full) {
             return wrong(format!(
                 "{found} replies are cached for {expected} unacknowledged writes"
             ));
@@ -378,14 +414,15 @@ impl SessionModel {
         Ok(())
     }
 
-    /// Evicts one session to make room for a new one of the client key `owner`. The victim is the
-    /// least recently used session of the keys that have the most sessions. If `owner` is among
-    /// these keys, the victim is one of its own.
+    /// Evicts a session to admit a new one for the client key `owner`.
+    ///
+    /// The victim is the least recently used session among the keys with the most sessions. If
+    /// `owner` is one of those keys, it loses one of its own.
     fn evict(&mut self, owner: u32) {
-        let count = |of: u32| {
+        let count = |key: u32| {
             self.sessions
                 .values()
-                .filter(|session| session.owner == of)
+                .filter(|session| session.owner == key)
                 .count()
         };
         let most = self
@@ -394,45 +431,46 @@ impl SessionModel {
             .map(|session| count(session.owner))
             .max()
             .unwrap_or_default();
-        let has_most = |of: u32| {
+        let has_most = |key: u32| {
             if count(owner) >= most {
-                of == owner
+                key == owner
             } else {
-                count(of) == most
+                count(key) == most
             }
         };
-        let dispensable = self
-            .sessions
-            .iter()
-            .filter(|(_, session)| has_most(session.owner));
-        let oldest = dispensable
-            .min_by_key(|(_, session)| session.used.0)
-            .map(|(id, _)| *id);
+
+        let oldest = self.least_recently_used(|session| has_most(session.owner));
         self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
     }
 
-    /// Ends the sessions that `ends` selects.
-    fn end_all(&mut self, reason: SessionEnd, ends: impl Fn(u64, &Session) -> bool) {
+    fn least_recently_used(&self, is_candidate: impl Fn(&Session) -> bool) -> Option<u64> {
+        self.sessions
+            .iter()
+            .filter(|(_, session)| is_candidate(session))
+            .min_by_key(|(_, session)| session.last_used_index)
+            .map(|(id, _)| *id)
+    }
+
+    fn end_all(&mut self, reason: SessionEnd, should_end: impl Fn(u64, &Session) -> bool) {
         self.sessions.retain(|id, session| {
-            let is_over = ends(*id, session);
-            self.callbacks
-                .extend(session.end(*id, reason).filter(|_| is_over));
-            !is_over
+            if !should_end(*id, session) {
+                return true;
+            }
+            self.callbacks.extend(session.end(*id, reason));
+            false
         });
     }
 
-    /// Returns whether the model knows the sessions, and the operation at `place` is the last that
-    /// it has processed.
+    /// Returns whether the model is valid and `place` is the last operation it processed.
     pub(super) fn is_after(&self, place: Place) -> bool {
         place == self.executed && !self.is_inherited
     }
 
-    /// Returns the log time (the leader's timestamp in entries) after the last executed entry.
     pub(super) fn time(&self) -> Instant {
         self.time
     }
 
-    /// Returns the callbacks of the last entry: those before its timers, and those after them.
+    /// Returns the last entry's callbacks, split into those before and after its timers.
     pub(super) fn callbacks(&self) -> (&[Action], &[Action]) {
         self.callbacks.split_at(self.expired)
     }
@@ -442,19 +480,19 @@ impl SessionModel {
         self.sessions.get(&id).map(|session| session.owner)
     }
 
-    /// Returns whether a session is open, and the service has learnt of it.
+    /// Returns whether a session is open and known to the service.
     pub(super) fn is_announced(&self, id: u64) -> bool {
         self.sessions
             .get(&id)
             .is_some_and(|session| session.is_announced)
     }
 
-    /// Returns the log time at which the next session expires, unless it is used.
+    /// Returns the log time at which the next idle session expires.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         let expiry = self.expiry?;
         self.sessions
             .values()
-            .map(|session| session.used.1 + session.expiry.min(expiry))
+            .map(|session| session.last_used_time + session.expiry.min(expiry))
             .min()
     }
 }

@@ -1,19 +1,17 @@
-//! Checks that a client uses its sessions as docs/internals/protocol/sessions.md,
-//! docs/internals/protocol/normal-case.md#direct-reads, docs/internals/protocol/services.md#events
-//! and docs/internals/protocol/services.md#session-updates say.
+//! Checks that a client uses its sessions correctly (see docs/internals/protocol/sessions.md).
 //!
-//! - A session opens only with the reply to the client's latest request for one, and is abandoned
-//!   after the status EXPIRED. An application that has chosen an expiry time learns of each end.
-//! - Each operation has a new seq within the window. The first unacknowledged seq advances past
-//!   each operation that has ended, and past no other.
-//! - A direct read is sent only while all abandoned operations are fenced: the log has a higher
-//!   first unacknowledged seq.
-//! - A lease counts from the first copy of a request whose reply shows that it was ordered. The
-//!   timer for the next keep-alive, or for its retransmission, is set.
-//! - The client acknowledges exactly the messages that its application has taken.
+//! - A session opens only with the reply to the latest session request, and is abandoned after an
+//!   EXPIRED status. An application that chose an expiry is told whenever its session ends.
+//! - Each operation has a fresh seq within the window. The first unacknowledged seq advances past
+//!   exactly the finished operations.
+//! - A direct read is sent only once all abandoned operations are fenced by a higher first
+//!   unacknowledged seq in the log.
+//! - A lease starts at the first copy of a request whose reply proves that it was ordered. A timer
+//!   is always set for the next keep-alive or its retransmission.
+//! - The client acknowledges exactly the events that its application has consumed.
 //!
-//! A client emits its packets before the completions that have preceded them. So the rules that
-//! connect both are checked when the client is idle.
+//! A client emits packets ahead of earlier completions, so rules involving both are checked when
+//! it's idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,24 +22,32 @@ use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
 use super::violation::{Result, Violation};
 
-/// Lower limit of the time after which a client must retransmit a keep-alive.
+/// Lower bound on the retransmission timeout for keep-alives.
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(20);
 
-/// The sessions of one client. All times are those of its clock.
+/// One client's sessions. Times are on the client's clock.
 #[derive(Debug)]
 pub struct SessionUse {
     client: usize,
     /// The open session, and earlier ones with operations in flight.
     sessions: BTreeMap<u64, Session>,
     current: Option<u64>,
-    /// Header and time of the first copy of the latest request for a session.
+    /// Header and send time of the latest session request's first copy.
     opening: Option<(Header, Instant)>,
-    /// The latest session update (keep-alive or acknowledgement): header and time of its first
-    /// copy, and the number of the last message that it acknowledges.
-    update: Option<(Header, Instant, u64)>,
-    /// Whether a session has opened since the application last received `SessionEnded`. An
-    /// application that has chosen an expiry time must then be told when this session ends.
+    /// The latest keep-alive or acknowledgement.
+    update: Option<Update>,
+    /// Whether a session has opened since the last `SessionEnded` event, so that another is due
+    /// when it ends.
     owes_end: bool,
+}
+
+/// The first copy of a session update.
+#[derive(Clone, Copy, Debug)]
+struct Update {
+    header: Header,
+    sent_at: Instant,
+    /// Number of the last event that it acknowledges.
+    acknowledged: u64,
 }
 
 #[derive(Debug, Default)]
@@ -49,31 +55,31 @@ struct Session {
     /// Seqs of the operations in flight.
     open: BTreeSet<u64>,
     highest: u64,
-    /// The highest seq and the first unacknowledged seq when the client was last idle.
-    before: (u64, u64),
+    /// `highest` when the client was last idle.
+    idle_highest: u64,
+    /// The first unacknowledged seq when the client was last idle.
+    idle_first_unacked: u64,
     /// Highest first unacknowledged seq in any packet.
     stated: u64,
-    /// Highest first unacknowledged seq that the log certainly has.
+    /// Highest first unacknowledged seq known to be in the log.
     fenced: u64,
-    /// Highest seq of an operation that the client has abandoned without knowing its outcome.
-    given_up: Option<u64>,
-    /// The value of `given_up` at the latest direct read.
+    /// Highest seq abandoned with an unknown outcome.
+    abandoned: Option<u64>,
+    /// `abandoned` as of the latest direct read.
     read_after: Option<u64>,
-    /// Time at which the client first sent the latest request whose reply shows that it was ordered
-    /// in the log.
+    /// When the latest request known to have been ordered was first sent.
     used: Option<Instant>,
     has_expired: bool,
-    /// Number of messages that the application has taken or missed since the session has opened.
+    /// Number of events that the application has consumed or missed in this session.
     taken: u64,
-    /// Whether `taken` may include events of earlier sessions.
+    /// Whether `taken` may include events from earlier sessions.
     has_older_events: bool,
-    /// Number of the last message that the client has acknowledged in a session update which got a
-    /// reply.
+    /// Number of the last event acknowledged by an update that got a reply.
     confirmed: u64,
 }
 
 impl SessionUse {
-    /// Creates the checker for the client with this number.
+    /// Creates a checker for client number `client`.
     pub fn new(client: usize) -> Self {
         Self {
             client,
@@ -85,10 +91,10 @@ impl SessionUse {
         }
     }
 
-    /// Checks the first packet of a request. `is_new` marks the first copy of an operation.
+    /// Checks the first packet of a request. `is_new` is false for retransmissions.
     ///
     /// # Errors
-    /// The request states a wrong seq, or acknowledges a message too early.
+    /// Fails if the request has a wrong seq or acknowledges an event too early.
     pub fn sends(
         &mut self,
         now: Instant,
@@ -97,141 +103,131 @@ impl SessionUse {
         is_new: bool,
         config: &ClientConfig,
     ) -> Result {
-        let Some(named) = header.extensions.session else {
+        let Some(request) = header.extensions.session else {
             return Ok(());
         };
-        let is_copy_of = |earlier: &Header| earlier.extensions.session == Some(named);
-        if named.client == 0 {
-            self.opening = self
+        let id = request.client;
+        let is_copy_of = |earlier: &Header| earlier.extensions.session == Some(request);
+        if id == 0
+            && self
                 .opening
-                .filter(|(earlier, _)| is_copy_of(earlier))
-                .or(Some((*header, now)));
+                .is_none_or(|(earlier, _)| !is_copy_of(&earlier))
+        {
+            self.opening = Some((*header, now));
         }
-        let Some(session) = self.sessions.get_mut(&named.client) else {
+        let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
         };
-        let (highest, first_unacked) = session.before;
-        if named.seq == 0 {
-            // Updates and SACKs both begin with the last message taken.
-            let taken = body
+
+        if request.seq == 0 {
+            // Updates and SACKs both start with the number of the last consumed event.
+            let acknowledged = body
                 .first_chunk()
                 .map_or(0, |bytes| u64::from_be_bytes(*bytes));
-            if body.len() < Sack::LEN_MIN {
-                self.update = self
+            let is_update = body.len() < Sack::LEN_MIN;
+            if is_update
+                && self
                     .update
-                    .filter(|(earlier, ..)| is_copy_of(earlier))
-                    .or(Some((*header, now, taken)));
+                    .is_none_or(|earlier| !is_copy_of(&earlier.header))
+            {
+                self.update = Some(Update {
+                    header: *header,
+                    sent_at: now,
+                    acknowledged,
+                });
             }
-            let holds = taken <= session.taken;
-            return self.demand(
-                holds,
-                named.client,
-                "acknowledges a message that its application has not taken",
-            );
+
+            let is_consumed = acknowledged <= session.taken;
+            return self.require(is_consumed, id, "acknowledged an unconsumed event");
         }
-        session.stated = session.stated.max(named.first_unacked);
+
+        session.stated = session.stated.max(request.first_unacked);
+        session.highest = session.highest.max(request.seq);
         if is_new && is_direct(header, config) {
-            session.read_after = session.given_up;
+            session.read_after = session.abandoned;
         }
-        let is_unused = !is_new || named.seq > highest && session.open.insert(named.seq);
-        session.highest = session.highest.max(named.seq);
-        let is_in_window = named.seq < named.first_unacked.saturating_add(config.seq_window);
-        self.demand(is_unused, named.client, "uses a seq for a second operation")?;
-        self.demand(is_in_window, named.client, "sends a seq above the window")?;
-        self.demand(
-            named.first_unacked >= first_unacked,
-            named.client,
-            "states an ended operation as unacknowledged",
-        )
+
+        let is_unused =
+            !is_new || (request.seq > session.idle_highest && session.open.insert(request.seq));
+        let is_in_window = request.seq < request.first_unacked.saturating_add(config.seq_window);
+        let has_advanced = request.first_unacked >= session.idle_first_unacked;
+        self.require(is_unused, id, "reused a seq for a second operation")?;
+        self.require(is_in_window, id, "sent a seq above the window")?;
+        self.require(has_advanced, id, "left a finished operation unacknowledged")
     }
 
     /// Checks a datagram that the client `core` has just handled.
     ///
     /// # Errors
-    /// The client has opened a session without the reply to its request.
+    /// Fails if the client opened a session without a reply to its request.
     pub fn received(&mut self, packet: &[u8], core: &Client) -> Result {
         let header = Packet::new_checked(packet)
             .and_then(|packet| Header::parse(&packet))
             .ok();
-        let answer_to = |request: &Header| {
-            let reply = header
-                .filter(|of| of.kind == MessageType::Response && of.rid == request.rid)?
-                .extensions;
-            let said = reply.session?;
-            let asked = request.extensions.session?;
-            let is_named = if asked.client == 0 {
-                said.seq == asked.seq
-            } else {
-                said == asked
-            };
-            let is_of_cluster = reply
-                .cluster
-                .zip(request.extensions.cluster)
-                .is_none_or(|(of, ours)| of == ours);
-            (is_named && is_of_cluster).then_some((said.client, reply.status))
-        };
-        if let Some((request, sent, taken)) = &self.update
-            && let Some((id, status)) = answer_to(request)
-            && let Some(session) = self.sessions.get_mut(&id)
-            && status != Some(ReplyStatus::Expired)
+        let answer_to = |request: &Header| Answer::parse(header.as_ref()?, request);
+
+        if let Some(update) = &self.update
+            && let Some(answer) = answer_to(&update.header)
+            && let Some(session) = self.sessions.get_mut(&answer.session)
+            && answer.status != Some(ReplyStatus::Expired)
         {
-            (session.used, session.confirmed) =
-                (session.used.max(Some(*sent)), session.confirmed.max(*taken));
+            session.used = session.used.max(Some(update.sent_at));
+            session.confirmed = session.confirmed.max(update.acknowledged);
         }
+
         let Some(id) = core.session().filter(|id| self.current != Some(*id)) else {
             return Ok(());
         };
-        let asked = self
-            .opening
-            .take()
-            .filter(|(request, _)| answer_to(request) == Some((id, None)));
-        let used = asked.map(|(_, sent)| sent);
-        self.sessions.insert(
-            id,
-            Session {
-                used,
-                has_older_events: core.has_event(),
-                ..Session::default()
-            },
-        );
-        (self.current, self.owes_end) = (Some(id), true);
-        self.demand(
-            used.is_some(),
-            id,
-            "opens the session without the reply to its request",
-        )
+        let success = Answer {
+            session: id,
+            status: None,
+        };
+        let used = match self.opening.take() {
+            Some((request, sent_at)) if answer_to(&request) == Some(success) => Some(sent_at),
+            _ => None,
+        };
+
+        let session = Session {
+            used,
+            has_older_events: core.has_event(),
+            ..Session::default()
+        };
+        self.sessions.insert(id, session);
+        self.current = Some(id);
+        self.owes_end = true;
+        self.require(used.is_some(), id, "opened a session without a reply")
     }
 
-    /// Records the outcome of an operation whose `first` packet was sent at the time `sent`.
+    /// Records the outcome of an operation, given its `first` packet and when that was `sent`.
     pub fn ended(
         &mut self,
         (first, sent): &(Header, Instant),
         outcome: &Outcome,
         config: &ClientConfig,
     ) {
-        let Some(named) = first.extensions.session else {
+        let Some(request) = first.extensions.session else {
             return;
         };
-        let Some(session) = self.sessions.get_mut(&named.client) else {
+        let Some(session) = self.sessions.get_mut(&request.client) else {
             return;
         };
-        session.open.remove(&named.seq);
+        session.open.remove(&request.seq);
         match outcome {
             Outcome::Unknown | Outcome::ClusterReplaced => {
-                session.given_up = session.given_up.max(Some(named.seq))
+                session.abandoned = session.abandoned.max(Some(request.seq))
             }
             Outcome::Expired => session.has_expired = true,
             Outcome::TooLarge { .. } => {}
             _ if is_direct(first, config) => {}
-            // The entry may have any copy, and the first one states the least.
+            // Any copy may have been ordered, so assume the first, which claims the least.
             _ => {
                 session.used = session.used.max(Some(*sent));
-                session.fenced = session.fenced.max(named.first_unacked);
+                session.fenced = session.fenced.max(request.first_unacked);
             }
         }
     }
 
-    /// Records an event of a `session` that the application takes.
+    /// Records that the application consumes an event.
     pub fn took(&mut self, session: Option<u64>, event: &Event) {
         let count = match event {
             Event::Message { .. } => 1,
@@ -244,84 +240,86 @@ impl SessionUse {
         }
     }
 
-    /// Checks the client `core`, which has no more outputs and waits from `now` until `at`.
+    /// Checks an idle client that sleeps from `now` until `at`.
     ///
     /// # Errors
-    /// The client has broken one of the rules in the module documentation.
+    /// Fails if the client broke a rule in the [module documentation](self).
     pub fn waits(&mut self, now: Instant, at: Instant, core: &Client) -> Result {
         for (&id, session) in &self.sessions {
             let is_open = session
                 .open
                 .first()
                 .is_none_or(|first| session.stated <= *first);
-            self.demand(
-                is_open,
-                id,
-                "acknowledges an operation that is still in flight",
-            )?;
-            let is_fenced = session
-                .read_after
-                .is_none_or(|given_up| given_up < session.fenced);
-            self.demand(
+            self.require(is_open, id, "acknowledged an operation still in flight")?;
+
+            let is_fenced = session.read_after.is_none_or(|seq| seq < session.fenced);
+            self.require(
                 is_fenced,
                 id,
-                "sends a direct read before it has fenced an operation that it has given up",
+                "sent a direct read before fencing an abandoned operation",
             )?;
         }
+
         let current = core.session();
-        let expiry = core.config().session_expiry;
         self.current = current;
         self.sessions.retain(|id, session| {
-            session.before = (
-                session.highest,
-                session.open.first().copied().unwrap_or(session.highest + 1),
-            );
+            session.idle_highest = session.highest;
+            session.idle_first_unacked =
+                session.open.first().copied().unwrap_or(session.highest + 1);
             current == Some(*id) || !session.open.is_empty()
         });
-        let Some((id, session)) = current.and_then(|id| Some((id, self.sessions.get(&id)?))) else {
-            let is_told =
-                !self.owes_end || expiry.is_none() || core.is_updating() || core.has_event();
-            return self.demand(
-                is_told,
-                0,
-                "does not tell its application that its session has ended",
-            );
-        };
-        self.demand(
-            !session.has_expired,
+
+        if let Some(id) = current
+            && let Some(session) = self.sessions.get(&id)
+        {
+            return self.check_current(now, at, core, id, session);
+        }
+
+        let needs_event = self.owes_end && core.config().session_expiry.is_some();
+        let is_reported = !needs_event || core.is_updating() || core.has_event();
+        self.require(is_reported, 0, "did not report the end of its session")
+    }
+
+    fn check_current(
+        &self,
+        now: Instant,
+        at: Instant,
+        core: &Client,
+        id: u64,
+        session: &Session,
+    ) -> Result {
+        self.require(!session.has_expired, id, "kept its session after EXPIRED")?;
+
+        let is_confirmed = core.session_used() <= session.used;
+        self.require(
+            is_confirmed,
             id,
-            "keeps the session after the status EXPIRED",
+            "renewed its lease without an ordered request",
         )?;
-        self.demand(
-            core.session_used() <= session.used,
-            id,
-            "counts a use that no ordered request confirms",
-        )?;
+
         let is_acknowledged =
             session.confirmed >= session.taken || session.has_older_events || core.is_updating();
-        self.demand(
-            is_acknowledged,
-            id,
-            "does not acknowledge a message that its application has taken",
-        )?;
-        let Some((used, expiry)) = session.used.zip(expiry) else {
+        self.require(is_acknowledged, id, "did not acknowledge a consumed event")?;
+
+        let Some((used, expiry)) = session.used.zip(core.config().session_expiry) else {
             return Ok(());
         };
-        // Clocks may differ in speed by 0.2 %, and a timeout has up to a quarter of jitter.
-        self.demand(
-            core.session_until() <= Some(used + (expiry - expiry / 500)),
-            id,
-            "reports too long a lease",
-        )?;
+
+        // Clock rates may differ by 0.2%.
+        let lease_end = used + (expiry - expiry / 500);
+        let is_safe = core.session_until() <= Some(lease_end);
+        self.require(is_safe, id, "overstated its lease")?;
+
+        // Timeouts have up to 25% jitter.
         let due = if core.is_updating() {
             now + (expiry / 8).max(RETRANSMIT_AFTER) * 5 / 4
         } else {
             used + expiry / 4
         };
-        self.demand(at <= due, id, "has no timer for its next keep-alive")
+        self.require(at <= due, id, "has no timer for its next keep-alive")
     }
 
-    fn demand(&self, holds: bool, session: u64, what: &'static str) -> Result {
+    fn require(&self, holds: bool, session: u64, what: &'static str) -> Result {
         if holds {
             Ok(())
         } else {
@@ -334,8 +332,41 @@ impl SessionUse {
     }
 }
 
-/// Returns whether the client allows the nodes to answer a read without a log entry. Always false
-/// if it gives all requests that policy.
+/// The reply to a session request or update.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Answer {
+    session: u64,
+    status: Option<ReplyStatus>,
+}
+
+impl Answer {
+    /// Returns `None` unless `reply` answers `request`.
+    fn parse(reply: &Header, request: &Header) -> Option<Self> {
+        if reply.kind != MessageType::Response || reply.rid != request.rid {
+            return None;
+        }
+
+        let found = reply.extensions.session?;
+        let expected = request.extensions.session?;
+        let is_match = if expected.client == 0 {
+            found.seq == expected.seq
+        } else {
+            found == expected
+        };
+        let clusters = reply.extensions.cluster.zip(request.extensions.cluster);
+        if !is_match || clusters.is_some_and(|(theirs, ours)| theirs != ours) {
+            return None;
+        }
+
+        Some(Self {
+            session: found.client,
+            status: reply.extensions.status,
+        })
+    }
+}
+
+/// Returns whether a request is a direct read. Always false if the client uses this policy for
+/// everything.
 fn is_direct(request: &Header, config: &ClientConfig) -> bool {
     matches!(request.policy, Policy::Fixed | Policy::LoadBalanced)
         && config.policy != Some(request.policy)

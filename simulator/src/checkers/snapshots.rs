@@ -1,6 +1,7 @@
-//! A snapshot holds the membership, the settings, the log time and the sessionless writes of its
-//! own index (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins). So does the log
-//! of a node, also after a snapshot has replaced it.
+//! A snapshot holds the membership, settings, log time and sessionless writes as of its index.
+//!
+//! So does a node's log, even after a snapshot has replaced it. See
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 //!
 //! The reference is the sequence of executed entries. [`super::restored`] checks the applier's part
 //! of a snapshot.
@@ -21,56 +22,62 @@ use super::recent::bound;
 use super::self_check;
 use super::violation::{Result, Violation};
 
-/// Facts about the executed entries, against which the metadata of snapshots is checked.
+/// Checks snapshot metadata against the executed entries.
 #[derive(Debug)]
 pub struct Snapshots {
     limits: SessionlessDedupLimits,
-    /// The time of the world.
     now: Instant,
-    /// Index of the first entry that a node has executed.
+    /// Index of the first entry that any node executed.
     first: Option<LogIndex>,
     memberships: BTreeMap<LogIndex, Membership>,
-    /// For each sessionless write: the time at which it first appeared in a log, and the index at
-    /// which it was first executed, if any.
-    writes: BTreeMap<Digest, (Instant, Option<LogIndex>)>,
-    /// Ids of the last two different snapshots from which a chunk was read for a transfer, the
-    /// latest first.
+    writes: BTreeMap<Digest, SessionlessWrite>,
+    /// Ids of the last two distinct snapshots read for a transfer, newest first.
     transferred: [Option<u64>; 2],
     interleavings: u64,
 }
 
+#[derive(Debug)]
+struct SessionlessWrite {
+    /// When it first appeared in a log.
+    appended_at: Instant,
+    /// Index of its first execution.
+    executed: Option<LogIndex>,
+}
+
 impl Snapshots {
-    /// Creates a checker for nodes that remember sessionless writes with these limits. Like
-    /// [`super::plain_once`], it relies on half of each limit.
+    /// Creates a checker for nodes that deduplicate with these `limits`. Like
+    /// [`super::plain_once`], it enforces only half of each.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
-        let (memberships, writes, transferred) = Default::default();
         Self {
             limits,
             now: Instant::ZERO,
             first: None,
-            memberships,
-            writes,
-            transferred,
+            memberships: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            transferred: [None; 2],
             interleavings: 0,
         }
     }
 
-    /// Records the time of the world.
+    /// Advances simulated time.
     pub fn advance(&mut self, now: Instant) {
         self.now = now;
     }
 
-    /// Forgets the memberships after `index`, because a node continues alone from that index.
+    /// Forgets the memberships after `index`, from which a recovered node continues alone.
     pub fn continue_from(&mut self, index: LogIndex) {
         self.memberships.retain(|at, _| *at <= index);
     }
 
-    /// Records an entry in the log of any node.
+    /// Records an entry in any node's log.
     pub fn holds(&mut self, entry: &Entry) {
         if is_sessionless_write(entry) {
             self.writes
                 .entry(entry.request.identity)
-                .or_insert((self.now, None));
+                .or_insert(SessionlessWrite {
+                    appended_at: self.now,
+                    executed: None,
+                });
             bound(&mut self.writes);
         }
     }
@@ -78,22 +85,25 @@ impl Snapshots {
     /// Records that a node reads a chunk of the snapshot `id` for a transfer.
     pub fn chunk_read(&mut self, id: u64) {
         let [last, before] = self.transferred;
-        if last != Some(id) {
-            self.interleavings += u64::from(before == Some(id));
-            self.transferred = [Some(id), last];
+        if last == Some(id) {
+            return;
         }
+
+        if before == Some(id) {
+            self.interleavings += 1;
+        }
+        self.transferred = [Some(id), last];
     }
 
-    /// Returns how often snapshot transfers have interleaved: a chunk of one snapshot was read
-    /// between two chunks of another.
+    /// Returns how often a chunk of one snapshot was read between two chunks of another.
     pub fn interleavings(&self) -> u64 {
         self.interleavings
     }
 
-    /// Records the entry that the `applier` of a node has just executed.
+    /// Checks the entry that `applier` has just executed.
     ///
     /// # Errors
-    /// The applier has not taken the settings of the entry, or the node's log disagrees with it.
+    /// Fails if the applier hasn't adopted the entry's settings, or disagrees with the node's log.
     pub fn applied(
         &mut self,
         node: &Node,
@@ -103,10 +113,13 @@ impl Snapshots {
         let id = node.me().node();
         let index = applier.applied();
         self.first.get_or_insert(index);
+
         match entry.kind {
-            EntryKind::Membership => self
-                .memberships
-                .extend(Membership::parse(body).map(|members| (index, members))),
+            EntryKind::Membership => {
+                if let Some(membership) = Membership::parse(body) {
+                    self.memberships.insert(index, membership);
+                }
+            }
             EntryKind::Settings => {
                 let place = Place {
                     node: id,
@@ -119,16 +132,16 @@ impl Snapshots {
                     &Settings::parse(body).as_ref(),
                 )?;
                 place.compare(
-                    "limits of sessions",
+                    "session limits",
                     applier.sessions().limits(),
                     &applier.settings().sessions,
                 )?;
             }
             _ => {
                 if is_sessionless_write(entry)
-                    && let Some((_, executed)) = self.writes.get_mut(&entry.request.identity)
+                    && let Some(write) = self.writes.get_mut(&entry.request.identity)
                 {
-                    executed.get_or_insert(index);
+                    write.executed.get_or_insert(index);
                 }
                 if !index.is_multiple_of(self_check::EVERY) {
                     return Ok(());
@@ -138,36 +151,30 @@ impl Snapshots {
         self.check_log(id, node.consensus().log(), applier)
     }
 
-    /// Checks that the `log` of a node agrees with its `applier` at the last applied index.
+    /// Checks that a node's `log` agrees with its `applier` at the applied index.
     ///
     /// # Errors
-    /// The log has a different membership, different settings or a different log time at that
-    /// index.
+    /// Fails if the membership, settings or log time differ.
     pub fn check_log(&self, node: NodeId, log: &Log, applier: &Applier) -> Result {
         let index = applier.applied();
         if !(log.first() - 1..=log.last()).contains(&index) {
             return Ok(());
         }
+
         let place = Place {
             node,
             index,
             holder: "log",
         };
-        self.compare(
-            place,
-            (
-                log.membership_at(index),
-                log.settings_at(index),
-                log.time_at(index),
-            ),
-            applier,
-        )
+        let membership = log.membership_at(index);
+        let settings = log.settings_at(index);
+        self.compare(place, membership, settings, log.time_at(index), applier)
     }
 
-    /// Checks the metadata of a snapshot that a node takes of the present state of its `applier`.
+    /// Checks the metadata of a snapshot of the applier's current state.
     ///
     /// # Errors
-    /// A part of the metadata is not that of the snapshot's index.
+    /// Fails if any of it doesn't match the snapshot's index.
     pub fn taken(&self, node: &Node, wanted: &SnapshotWanted, applier: &Applier) -> Result {
         let index = applier.applied();
         let log = node.consensus().log();
@@ -176,6 +183,7 @@ impl Snapshots {
             index,
             holder: "snapshot",
         };
+
         let meta = SnapshotMeta::parse(&wanted.meta)
             .ok_or_else(|| place.violation("unreadable metadata".into()))?;
         let term = log.term_at(index).unwrap_or(wanted.term);
@@ -186,35 +194,42 @@ impl Snapshots {
         )?;
         self.compare(
             place,
-            (&meta.membership, &meta.settings, meta.log_time),
+            &meta.membership,
+            &meta.settings,
+            meta.log_time,
             applier,
         )?;
+        self.check_sessionless(place, &meta, log)
+    }
 
+    fn check_sessionless(&self, place: Place, meta: &SnapshotMeta, log: &Log) -> Result {
+        let index = place.index;
         let mut remembered: Vec<Digest> = meta
             .sessionless
             .iter()
             .map(|(_, identity, _)| *identity)
             .collect();
         let is_executed = |identity: &Digest| match self.writes.get(identity) {
-            Some((_, executed)) => executed.is_some_and(|at| at <= index),
-            // The snapshot with which the group has begun may have this write.
+            Some(write) => write.executed.is_some_and(|at| at <= index),
+            // The write may come from the snapshot that the group started with.
             None => self.first != Some(1),
         };
         if let Some(identity) = remembered.iter().find(|identity| !is_executed(identity)) {
             return Err(place.violation(format!(
-                "the sessionless write {identity}, which no entry up to there has"
+                "the sessionless write {identity}, which no entry up to that index contains"
             )));
         }
+
         remembered.sort_unstable();
-        for (identity, &(since, executed)) in &self.writes {
-            let Some(at) = executed.filter(|at| *at <= index) else {
+        for (identity, write) in &self.writes {
+            let Some(at) = write.executed.filter(|at| *at <= index) else {
                 continue;
             };
-            let is_recent = self.now.since(since) < self.limits.age_max / 2
+            let is_recent = self.now.since(write.appended_at) < self.limits.age_max / 2
                 && log.last().saturating_sub(at) < self.limits.newer_max / 2;
             if is_recent && remembered.binary_search(identity).is_err() {
                 return Err(
-                    place.violation(format!("forgotten the sessionless write of entry {at}"))
+                    place.violation(format!("no record of the sessionless write in entry {at}"))
                 );
             }
         }
@@ -224,31 +239,31 @@ impl Snapshots {
     fn compare(
         &self,
         place: Place,
-        found: (&Membership, &Settings, Instant),
+        membership: &Membership,
+        settings: &Settings,
+        time: Instant,
         applier: &Applier,
     ) -> Result {
-        let (membership, settings, time) = found;
-        // Before the first such entry, each node has the membership and the settings of its start.
+        // Until the first such entry, each node uses the membership and settings it started with.
         if let Some((_, expected)) = self.memberships.range(..=place.index).next_back() {
             place.compare("membership", membership, expected)?;
         }
+
         if applier.settings().service_version() > 0 {
-            // A restore names the new cluster only in the metadata, until a leader completes the
-            // id.
+            // After a restore, only the metadata has the new cluster id until a leader completes
+            // it.
             let cluster = if settings.cluster.is_complete() {
                 settings.cluster
             } else {
                 applier.settings().cluster
             };
-            place.compare(
-                "settings",
-                &Settings {
-                    cluster,
-                    ..settings.clone()
-                },
-                applier.settings(),
-            )?;
+            let settings = Settings {
+                cluster,
+                ..settings.clone()
+            };
+            place.compare("settings", &settings, applier.settings())?;
         }
+
         place.compare("log time", &time, &applier.sessions().time())
     }
 }
@@ -257,8 +272,7 @@ fn is_sessionless_write(entry: &Entry) -> bool {
     entry.kind == EntryKind::Request && entry.request.session.is_none() && !entry.read_only
 }
 
-/// Context for a violation message: the node, the log index, and the part being checked (`holder`:
-/// applier, log or snapshot).
+/// Context for a violation. `holder` is "applier", "log" or "snapshot".
 #[derive(Clone, Copy)]
 struct Place {
     node: NodeId,
@@ -271,7 +285,7 @@ impl Place {
         if found == expected {
             return Ok(());
         }
-        Err(self.violation(format!("the {name} {found:?} instead of {expected:?}")))
+        Err(self.violation(format!("{name} {found:?}, expected {expected:?}")))
     }
 
     fn violation(self, what: String) -> Violation {

@@ -1,10 +1,11 @@
-//! Checks that an entry has what its client has sent: where the reply goes, and which operations
-//! the client has abandoned (docs/internals/protocol/sessions.md). None of that may get lost or
-//! change on the way to the leader, which may be a detour over other nodes.
+//! An entry carries the reply address and first unacknowledged seq that its client sent.
 //!
-//! A direct read has no entry. Its node must have executed every entry that any node had executed
-//! when the client sent the read (docs/internals/protocol/normal-case.md#direct-reads). The history
-//! shows a mistake here only if a write to the same data comes between.
+//! Neither may change on the way to the leader, even via other nodes. See
+//! docs/internals/protocol/sessions.md.
+//!
+//! A direct read has no entry. Its node must have executed everything that any node had when the
+//! read was sent (see docs/internals/protocol/normal-case.md#direct-reads). The client history
+//! would reveal a violation only if a write to the same data intervened.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};
@@ -16,30 +17,28 @@ use super::recent::{HISTORY_MAX, Recent};
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// What clients have sent for each operation of a session, for comparison with the entries that
-/// nodes execute.
+/// What clients have sent for each operation in a session.
 #[derive(Debug, Default)]
 pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
-    /// Further source addresses of a request's copies, as behind NAT: (session id, rid, address).
-    /// The key has the rid and not the seq, because encryption hides all operations of a bundle but
-    /// the first.
+    /// Additional source addresses of a request, as behind NAT. Keyed by session and rid rather
+    /// than seq, because encryption hides all but the first operation of a bundle.
     translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
     /// Highest index that any node has executed.
     applied: LogIndex,
     /// Term and index of the newest entry in any log.
     newest: (Term, LogIndex),
-    /// Ids of the clusters that this one has replaced. The ids of their sessions recur here.
+    /// Ids of this cluster's predecessors, whose session ids may recur.
     replaced: Vec<u64>,
 }
 
-/// What a client has sent for one operation, over all copies of its request.
+/// Summarizes all copies of one operation's request.
 #[derive(Clone, Debug)]
 struct Statement {
     from: Address,
     rid: u16,
-    /// Lowest and highest first unacknowledged seq in any copy.
-    first_unacked: (u64, u64),
+    first_unacked_min: u64,
+    first_unacked_max: u64,
     /// Highest index that any node had executed before the first copy.
     after: LogIndex,
     /// Term and index of the newest entry in any log before the first copy.
@@ -47,8 +46,7 @@ struct Statement {
 }
 
 impl Stated {
-    /// Returns the checker for the next cluster. `cluster` is the id of the current cluster, which
-    /// is being replaced.
+    /// Returns a checker for the cluster that replaces `cluster`.
     #[must_use]
     pub fn successor(&self, cluster: ClusterId) -> Self {
         Self {
@@ -64,76 +62,68 @@ impl Stated {
 
     /// Records a packet that a client sends.
     pub fn sends(&mut self, from: Address, packet: &Bytes) {
-        bundles::operations(packet).for_each(|(header, _)| self.states(from, &header));
+        for (header, _) in bundles::operations(packet) {
+            self.record(from, &header);
+        }
     }
 
-    fn states(&mut self, from: Address, header: &Header) {
-        let Some(session) = header
-            .extensions
-            .session
-            .filter(|session| session.client != 0)
-        else {
+    fn record(&mut self, from: Address, header: &Header) {
+        let Some(session) = header.extensions.session else {
             return;
         };
         let is_replaced = header
             .extensions
             .cluster
             .is_some_and(|cluster| self.replaced.contains(&cluster));
-        if header.kind == MessageType::Request && !is_replaced {
-            let said = session.first_unacked;
-            let after = self.applied;
-            let newest = self.newest;
-            let new = || Statement {
-                from,
-                rid: header.rid,
-                first_unacked: (said, said),
-                after,
-                newest,
-            };
-            let stated = self
-                .operations
-                .get_or_insert_with((session.client, session.seq), new);
-            if from != stated.from {
-                self.translated
-                    .get_or_insert_with((session.client, header.rid, from), || ());
-            }
-            let (least, most) = &mut stated.first_unacked;
-            (*least, *most) = ((*least).min(said), (*most).max(said));
+        if session.client == 0 || header.kind != MessageType::Request || is_replaced {
+            return;
+        }
+
+        let key = (session.client, session.seq);
+        let stated = self.operations.get_or_insert_with(key, || Statement {
+            from,
+            rid: header.rid,
+            first_unacked_min: session.first_unacked,
+            first_unacked_max: session.first_unacked,
+            after: self.applied,
+            newest: self.newest,
+        });
+        stated.first_unacked_min = stated.first_unacked_min.min(session.first_unacked);
+        stated.first_unacked_max = stated.first_unacked_max.max(session.first_unacked);
+
+        if from != stated.from {
+            self.translated
+                .get_or_insert_with((session.client, header.rid, from), || ());
         }
     }
 
-    /// Records that an attacker replays a recorded packet from the address `from`. If the attacker
-    /// has passed that address's token to the client, no node can tell it from a NAT. Module
-    /// `sealed` checks that.
+    /// Records that an attacker replays a packet with the source address `from`.
+    ///
+    /// Nodes can't distinguish this from NAT if the attacker has relayed that address's token to
+    /// the client, which [`super::sealed`] checks.
     pub fn replayed(&mut self, from: Address, packet: &Bytes) {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet))
         else {
             return;
         };
-        let session = header
-            .extensions
-            .session
-            .filter(|_| header.kind == MessageType::Request);
-        if session.is_some_and(|session| {
-            self.operations
-                .get(&(session.client, session.seq))
-                .is_some()
-        }) {
+
+        if header.kind == MessageType::Request
+            && let Some(session) = header.extensions.session
+            && self.operations.contains(&(session.client, session.seq))
+        {
             self.sends(from, packet);
         }
     }
 
-    /// Records an entry in the log of any node.
+    /// Records an entry in any node's log.
     pub fn holds(&mut self, term: Term, index: LogIndex) {
         self.newest = self.newest.max((term, index));
     }
 
-    /// Checks a direct read (one without a log entry) that a node executes after the entry at
-    /// `index`. `term` is the term of that entry, if known.
+    /// Checks a direct read executed after the entry with this `term` (if known) and `index`.
     ///
     /// # Errors
-    /// A later entry existed before the read. The reply is stale only if a write was acknowledged
-    /// in between, so the history of the clients hardly ever shows this.
+    /// Fails if a later entry existed before the read was sent.
     pub fn reads(
         &self,
         node: NodeId,
@@ -146,6 +136,7 @@ impl Stated {
         let Some(&Statement { after, newest, .. }) = stated else {
             return Ok(());
         };
+
         let after = if term == Some(newest.0) {
             after.max(newest.1)
         } else {
@@ -158,28 +149,34 @@ impl Stated {
         }
     }
 
-    /// Checks an entry that a node has executed.
+    /// Checks an executed entry. Requests from outside the simulated world are ignored.
     ///
     /// # Errors
-    /// The entry states something that its client has not stated. Requests that were sent from
-    /// outside the world are not checked.
+    /// Fails if it differs from what its client sent.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         self.applied = self.applied.max(index);
         let request = &entry.request;
-        let Some(session) = request.session.filter(|_| entry.is_request()) else {
+
+        if !entry.is_request() {
+            return Ok(());
+        }
+        let Some(session) = request.session else {
             return Ok(());
         };
         let Some(stated) = self.operations.get(&(session.client, session.seq)) else {
             return Ok(());
         };
-        let (least, most) = stated.first_unacked;
-        let is_same = (request.client == stated.from
+
+        let least = stated.first_unacked_min;
+        let most = stated.first_unacked_max;
+        let is_known_address = request.client == stated.from
             || self
                 .translated
-                .contains(&(session.client, request.rid, request.client)))
+                .contains(&(session.client, request.rid, request.client));
+        if is_known_address
             && request.rid == stated.rid
-            && (least..=most).contains(&session.first_unacked);
-        if is_same {
+            && (least..=most).contains(&session.first_unacked)
+        {
             return Ok(());
         }
         Err(Violation::RequestAltered {
@@ -231,7 +228,8 @@ mod tests {
             seq,
             first_unacked,
         });
-        (entry.request.client, entry.request.rid) = (CLIENT, 7);
+        entry.request.client = CLIENT;
+        entry.request.rid = 7;
         entry
     }
 

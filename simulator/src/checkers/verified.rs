@@ -1,22 +1,18 @@
-//! A node commits an entry only if the entry is committed
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
-//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
+//! A node commits only entries that really are committed.
 //!
-//! The first node to commit an index needs a majority that has persisted that entry. A majority
-//! must also have persisted an entry of the current term, at this index or a later one. The later
-//! index is possible because a follower that lags behind may be the first to receive the
-//! aggregator's announcement. All other nodes must commit the same entry.
+//! The first node to commit an index needs a majority that has persisted the entry, and a majority
+//! that has persisted an entry from the current term at or after that index. ("After", because a
+//! lagging follower may be the first to hear the aggregator's announcement.) Majorities are counted
+//! in the node's membership at that entry, or in any later one in its log.
 //!
-//! The node's own log determines the majority. It is that of the membership at the entry (two
-//! majorities if that is joint), or that of a membership that a later entry has put in force.
+//! All other nodes must commit the same entry. This catches a follower that commits a divergent
+//! entry beyond verified(T) before it's executed.
 //!
-//! A follower that commits by a notice beyond verified(T) commits whatever its log holds there. If
-//! that differs from the committed entry, this checker finds it before the entry is executed.
+//! Everything that a node has *ever* persisted counts towards a majority. That's safe: if it later
+//! overwrote an entry from the term in which that was committed, it did so for a later leader,
+//! which had the entry too.
 //!
-//! Everything that a node has *ever* persisted counts towards the majority. That is sufficient.
-//! Suppose that a node persisted an entry of the term in which it is committed, and has replaced it
-//! since. It did so for a leader of a later term, which then had the entry too.
+//! See docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,13 +27,13 @@ use super::violation::{Result, Violation};
 pub struct Verified {
     /// Members that have persisted each uncommitted entry.
     holders: BTreeMap<(LogIndex, Term), BTreeSet<MemberId>>,
-    /// Terms of the remembered committed entries, up to `last`.
+    /// Terms of recent committed entries, up to `last`.
     committed: BTreeMap<LogIndex, Term>,
     last: LogIndex,
 }
 
 impl Verified {
-    /// Creates the checker for a cluster that inherits the committed entries up to `last`.
+    /// Creates a checker for a cluster that inherits the committed entries up to `last`.
     pub fn after(last: LogIndex) -> Self {
         Self {
             last,
@@ -45,7 +41,7 @@ impl Verified {
         }
     }
 
-    /// Records that a node has persisted the entry of this index and term.
+    /// Records that a node has persisted an entry.
     pub fn persisted(&mut self, node: MemberId, index: LogIndex, term: Term) {
         if index <= self.last {
             return;
@@ -53,27 +49,23 @@ impl Verified {
         self.holders.entry((index, term)).or_default().insert(node);
     }
 
-    /// Checks that a leader may count `follower` for its entry of this index and term.
+    /// Checks that a leader may count `follower` towards committing an entry.
     ///
     /// # Errors
-    /// The follower has never persisted that entry, which is not committed yet.
+    /// Fails if the entry is uncommitted and the follower never persisted it.
     pub fn counts(
         &self,
         leader: NodeId,
         follower: MemberId,
         (index, term): (LogIndex, Term),
     ) -> Result {
-        if index <= self.last
-            || self
-                .holders
-                .get(&(index, term))
-                .is_some_and(|held| held.contains(&follower))
-        {
+        let holders = self.holders.get(&(index, term));
+        if index <= self.last || holders.is_some_and(|holders| holders.contains(&follower)) {
             return Ok(());
         }
-        let rule = "a leader counts only what a follower has persisted \
+        let rule = "a leader must count only what a follower has persisted \
                     (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body)";
-        let what = format!("counts {follower:?} for entry {index} of term {term}");
+        let what = format!("counted {follower:?} for entry {index} of term {term}");
         Err(Violation::RuleBroken {
             rule,
             node: leader,
@@ -81,12 +73,11 @@ impl Verified {
         })
     }
 
-    /// Checks a node in term `current` with commit index `index`. `term_at` returns the terms of
-    /// its log, and `memberships` are those that its log has from `index` on.
+    /// Checks a node in term `current` that commits `index`. `memberships` are those in its log
+    /// from `index` on.
     ///
     /// # Errors
-    /// The node's entry differs from the committed one, or the entry cannot be known to be
-    /// committed yet.
+    /// Fails if its entry differs from the committed one, or can't be committed yet.
     pub fn commits<'a>(
         &mut self,
         node: NodeId,
@@ -110,22 +101,23 @@ impl Verified {
                 _ => Ok(()),
             };
         }
+
         let held = self
             .holders
             .get(&(index, term))
             .cloned()
             .unwrap_or_default();
         let memberships: Vec<&Membership> = memberships.collect();
-        let decided = |held: &BTreeSet<MemberId>| {
+        let has_quorum = |held: &BTreeSet<MemberId>| {
             memberships
                 .iter()
                 .any(|membership| is_quorum(membership, |id| held.contains(&id)))
         };
-        let mut of_this_term = self
+        let mut current_entries = self
             .holders
             .range((index, 0)..)
             .filter(|((_, term), _)| *term == current);
-        if !decided(&held) || !of_this_term.any(|(_, held)| decided(held)) {
+        if !has_quorum(&held) || !current_entries.any(|(_, held)| has_quorum(held)) {
             let voters = memberships
                 .first()
                 .into_iter()
@@ -140,6 +132,7 @@ impl Verified {
                 voters,
             });
         }
+
         for index in self.last + 1..=index {
             if let Some(term) = term_at(index) {
                 self.committed.insert(index, term);
@@ -161,8 +154,8 @@ mod tests {
 
     const N3: NodeId = NodeId(3);
 
-    /// Returns a checker for three nodes. Node 1 has persisted entries 1 and 2 of term 1, and node
-    /// 2 entry 1.
+    /// Returns a checker in which node 1 has persisted entries 1 and 2 of term 1, and node 2 only
+    /// entry 1.
     fn two_persisted() -> Verified {
         let mut checker = Verified::default();
         checker.persisted(M1, 1, 1);
@@ -172,7 +165,6 @@ mod tests {
         checker
     }
 
-    /// A leader of term 2 commits entries of term 1 only together with an entry of its own term.
     #[test]
     fn an_entry_of_an_earlier_term_is_committed_with_one_of_the_current_term() {
         let mut checker = two_persisted();
@@ -181,11 +173,13 @@ mod tests {
             commits(&mut checker, N3, 2, 2, 1),
             Err(Violation::CommitsWithoutMajority { .. })
         ));
+
         checker.persisted(M1, 3, 2);
         assert!(matches!(
             commits(&mut checker, N3, 2, 2, 1),
             Err(Violation::CommitsWithoutMajority { .. })
         ));
+
         checker.persisted(M2, 3, 2);
         assert_eq!(
             commits(&mut checker, N3, 2, 2, 1),

@@ -1,14 +1,12 @@
-//! One vote per node and term, and terms that never decrease
-//! (docs/internals/protocol/invariants.md#rafts-guarantees). Another incarnation of a node is a
-//! different node.
+//! A node votes once per term, and its term never decreases.
 //!
 //! A process may lose what it knows, but not what it has *promised*. A node that restarts with its
-//! storage is bound by all votes that it ever gave, including those for itself. Its term is at
-//! least that of the last vote.
+//! storage is bound by all its earlier votes, including those for itself, so its term is at least
+//! that of the last one.
 //!
-//! A process that restarts without storage is not the same node, and other nodes ignore it
-//! (docs/internals/protocol/restart.md). If they did not, [`super::one_leader`] and
-//! [`super::leader_completeness`] would find the consequences.
+//! A process that restarts without storage is a different node, which the others must ignore. If
+//! they didn't, [`super::one_leader`] and [`super::leader_completeness`] would catch the
+//! consequences. See docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +14,7 @@ use hovercraft_core::{MemberId, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Maximum number of terms for which a node's votes are remembered.
+/// Number of terms to remember per node.
 const TERMS_MAX: usize = 4096;
 
 /// The current term and the past votes of every member.
@@ -27,18 +25,17 @@ pub struct Votes {
 
 #[derive(Debug, Default)]
 struct Promised {
-    /// Current term of the process.
     term: Term,
     granted: BTreeMap<Term, NodeId>,
 }
 
 impl Votes {
-    /// Records that a process starts as this node without storage: it has no log, term or vote.
+    /// Records that `node` starts without storage.
     pub fn started(&mut self, node: MemberId) {
         self.nodes.remove(&node);
     }
 
-    /// Records that a process starts as this node with its storage.
+    /// Records that `node` restarts with its storage.
     pub fn restarted(&mut self, node: MemberId) {
         let promised = self.nodes.entry(node).or_default();
         // The node may forget a term in which it promised nothing.
@@ -51,7 +48,7 @@ impl Votes {
     /// Checks that a node may be in this term.
     ///
     /// # Errors
-    /// The node was in a later term.
+    /// Fails if it has been in a later term.
     pub fn enters_term(&mut self, node: MemberId, term: Term) -> Result {
         let promised = self.nodes.entry(node).or_default();
         if term < promised.term {
@@ -68,13 +65,14 @@ impl Votes {
     /// Records a node's vote for `candidate`, which may be the node itself.
     ///
     /// # Errors
-    /// The node voted for another candidate in that term.
+    /// Fails if it already voted for another candidate in that term.
     pub fn votes(&mut self, node: MemberId, term: Term, candidate: NodeId) -> Result {
         let granted = &mut self.nodes.entry(node).or_default().granted;
         let first = *granted.entry(term).or_insert(candidate);
         if granted.len() > TERMS_MAX {
             granted.pop_first();
         }
+
         if first == candidate {
             Ok(())
         } else {

@@ -1,18 +1,18 @@
-//! Checks that at most P entries (the leader's window) are proposed and not yet applied
-//! (docs/internals/protocol/invariants.md#bounded-queues). Entries that a leader inherited do not
-//! count, because it did not propose them. Neither do entries that are not requests: they are few
-//! and no client waits for them.
+//! A leader has at most P requests that it has proposed but not applied.
+//!
+//! Inherited entries don't count, because it didn't propose them. Neither do entries other than
+//! requests, which are rare and have no client waiting. See
+//! docs/internals/protocol/invariants.md#bounded-queues.
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Checks the number of requests that a leader has proposed but not applied. It proposed its first
-/// request at `first` (0: none yet) and has applied up to `applied`; its log ends at `last`.
-/// `is_request` returns whether the entry at an index is a request.
+/// Checks a leader's window. `first` is the index of its first proposed request, or 0 if there is
+/// none, and `last` the end of its log.
 ///
 /// # Errors
-/// There are more than `limit` (the window P) of these requests.
+/// Fails if it holds more than `limit` requests.
 pub fn check(
     leader: NodeId,
     term: Term,
@@ -22,10 +22,16 @@ pub fn check(
     is_request: impl Fn(LogIndex) -> bool,
     limit: usize,
 ) -> Result {
-    if first == 0 || last.saturating_sub(applied.max(first - 1)) <= limit as u64 {
+    if first == 0 {
         return Ok(());
     }
-    let announced = (applied.max(first - 1) + 1..=last)
+
+    let start = applied.max(first - 1);
+    if last.saturating_sub(start) <= limit as u64 {
+        return Ok(());
+    }
+
+    let announced = (start + 1..=last)
         .filter(|index| is_request(*index))
         .count() as u64;
     if announced <= limit as u64 {

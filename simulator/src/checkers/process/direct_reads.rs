@@ -1,8 +1,7 @@
-//! Checks the rules for direct reads (docs/internals/protocol/normal-case.md#direct-reads), from
-//! the messages that a process sends and receives.
+//! Checks the rules for direct reads (see docs/internals/protocol/normal-case.md#direct-reads).
 //!
-//! A broken rule gives a stale reply only if the leader is deposed at just the wrong moment, so the
-//! history of the clients would hardly ever show it.
+//! Breaking one causes a stale reply only if the leader is deposed at just the wrong moment, so the
+//! client history would rarely reveal it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +14,7 @@ use super::rule::require;
 use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
-/// Number of queries, read indexes and entries that are remembered: four times the leader's window.
+/// Number of queries, read indexes and entries to remember: four times the leader's window.
 const KEPT_MAX: usize = 1 << 14;
 
 /// The direct reads of one process.
@@ -23,15 +22,15 @@ const KEPT_MAX: usize = 1 << 14;
 pub struct DirectReads {
     node: NodeId,
     process: u32,
-    /// The queries of this process, by number.
+    /// Our own queries, by number.
     sent: Recent<u64, SentQuery, KEPT_MAX>,
-    /// The queries of followers, by term, node, process and number.
+    /// Followers' queries, by term, node, process and number.
     received: Recent<(Term, NodeId, u32, u64), ReceivedQuery, KEPT_MAX>,
-    /// The read indexes that leaders have sent to this process.
+    /// Read indexes received from leaders.
     grants: VecDeque<Grant>,
-    /// The latest term that this process has led.
+    /// The latest term that this process led.
     led: Leadership,
-    /// The last entry that the applier was given.
+    /// The last entry handed to the applier.
     dispatched: LogIndex,
 }
 
@@ -59,13 +58,13 @@ struct Grant {
 #[derive(Debug, Default)]
 struct Leadership {
     term: Term,
-    /// The entries of this term, with the times of their proposal.
+    /// Proposal time and index of this term's entries.
     proposals: VecDeque<(Instant, LogIndex)>,
     last_round: u64,
-    /// The rounds that have no quorum yet, with the times of their start.
+    /// Start time and number of the rounds still waiting for a quorum.
     open_rounds: VecDeque<(Instant, u64)>,
     confirmations: BTreeMap<MemberId, u64>,
-    /// A quorum was still in this term at or after this time.
+    /// A quorum is known to have been in this term at or after this time.
     confirmed_at: Option<Instant>,
 }
 
@@ -76,7 +75,7 @@ impl Leadership {
         node.membership().is_quorum(has_confirmed)
     }
 
-    /// Whether the leader may execute its own `read` after the entry `dispatched`.
+    /// Returns whether the leader may execute its own `read` after entry `dispatched`.
     fn allows(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
         let earlier = self
             .proposals
@@ -91,7 +90,7 @@ impl Leadership {
 }
 
 impl DirectReads {
-    /// Creates the checker for a process that has just started.
+    /// Creates a checker for a new process.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             node: config.me.node(),
@@ -107,8 +106,8 @@ impl DirectReads {
     /// Checks a message that the node sends.
     ///
     /// # Errors
-    /// The node releases a read index that is too low or has no quorum, or confirms a term although
-    /// its store is stale.
+    /// Fails if it grants a read index that is too low or unconfirmed, or confirms a term with a
+    /// stale store.
     pub fn sends(
         &mut self,
         now: Instant,
@@ -124,53 +123,47 @@ impl DirectReads {
                         needs_entry: query.needs_entry,
                     });
                 }
-                let rule = "a process with a stale store confirms no term \
+                let rule = "a process with a stale store must not confirm a term \
                             (docs/internals/protocol/normal-case.md#direct-reads)";
                 require(node.stale_store().is_none(), node, rule, || {
-                    format!("sends {ack:?}")
+                    format!("sent {ack:?}")
                 })
             }
             Message::ReadRound(message) if envelope.term == self.led.term => {
-                if let Some(round) = message.round.filter(|round| *round > self.led.last_round) {
+                if let Some(round) = message.round
+                    && round > self.led.last_round
+                {
                     self.led.last_round = round;
                     push_bounded(&mut self.led.open_rounds, (now, round));
                 }
-                message
-                    .replies
-                    .iter()
-                    .try_for_each(|reply| self.check_reply(node, reply))
+
+                for reply in &message.replies {
+                    self.check_reply(node, reply)?;
+                }
+                Ok(())
             }
             _ => Ok(()),
         }
     }
 
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
-        let query = self
-            .received
-            .get(&(self.led.term, reply.node, reply.process, reply.query));
-        let sends = || {
-            format!(
-                "answers {query:?} with {reply:?}; confirmed are {:?}",
-                self.led.confirmations
-            )
+        let key = (self.led.term, reply.node, reply.process, reply.query);
+        let query = self.received.get(&key);
+        let describe = || {
+            let confirmations = &self.led.confirmations;
+            format!("answered {query:?} with {reply:?}; confirmations: {confirmations:?}")
         };
 
-        let rule = "a read index is at least the leader's last index \
-                    (docs/internals/protocol/normal-case.md#direct-reads)";
-        require(
-            query.is_some_and(|query| reply.index >= query.index),
-            node,
-            rule,
-            sends,
-        )?;
-        let rule = "a read index needs a quorum that confirms the term after its query \
-                    (docs/internals/protocol/normal-case.md#direct-reads)";
-        require(
-            query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round)),
-            node,
-            rule,
-            sends,
-        )
+        let is_up_to_date = query.is_some_and(|query| reply.index >= query.index);
+        let rule = "a read index must cover the leader's last index \
+        (docs/internals/protocol/normal-case.md#direct-reads)";
+        require(is_up_to_date, node, rule, describe)?;
+
+        let is_confirmed =
+            query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round));
+        let rule = "a quorum must confirm the term after each read index query \
+        (docs/internals/protocol/normal-case.md#direct-reads)";
+        require(is_confirmed, node, rule, describe)
     }
 
     /// Records a message that the node has received.
@@ -188,9 +181,10 @@ impl DirectReads {
                         envelope.process,
                         query.number,
                     );
+                    let last = node.consensus().log().last();
                     self.received.get_or_insert_with(key, || ReceivedQuery {
                         from: envelope.from,
-                        index: node.consensus().log().last() + u64::from(query.needs_entry),
+                        index: if query.needs_entry { last + 1 } else { last },
                         round: self.led.last_round + 1,
                     });
                 }
@@ -201,20 +195,18 @@ impl DirectReads {
                 if let Some(reply) = message.replies.iter().find(is_mine)
                     && let Some(&query) = self.sent.get(&reply.query)
                 {
-                    push_bounded(
-                        &mut self.grants,
-                        Grant {
-                            query,
-                            index: reply.index,
-                        },
-                    );
+                    let grant = Grant {
+                        query,
+                        index: reply.index,
+                    };
+                    push_bounded(&mut self.grants, grant);
                 }
             }
             _ => {}
         }
     }
 
-    /// Records an entry that this process has proposed as the leader of `term`.
+    /// Records an entry that this process proposed as leader of `term`.
     pub fn proposed(&mut self, now: Instant, index: LogIndex, term: Term) {
         if term != self.led.term {
             self.led = Leadership {
@@ -225,7 +217,7 @@ impl DirectReads {
         push_bounded(&mut self.led.proposals, (now, index));
     }
 
-    /// Notes the rounds of a leader that have a quorum. A membership change can complete one too.
+    /// Closes the rounds that have reached a quorum, which a membership change can also cause.
     pub fn count_confirmations(&mut self, now: Instant, node: &Node) {
         while let Some(&(started, round)) = self.led.open_rounds.front()
             && self.led.has_quorum(node, node.me(), round)
@@ -233,44 +225,48 @@ impl DirectReads {
             self.led.confirmed_at = self.led.confirmed_at.max(Some(started));
             self.led.open_rounds.pop_front();
         }
+
         if node.membership().is_quorum(|id| id == node.me()) {
             self.led.confirmed_at = Some(now);
         }
     }
 
-    /// Checks work that the node gives to its applier.
+    /// Checks work dispatched to the applier.
     ///
     /// # Errors
-    /// A direct read runs without a read index from after its arrival, so its reply may be stale.
+    /// Fails if a direct read runs without a read index obtained after it arrived.
     pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
         match work {
             Work::Apply(committed) => self.dispatched = committed.index,
             Work::Install(info) => self.dispatched = info.index,
             Work::Reset => self.dispatched = 0,
-            Work::Query(read) => {
-                let allows = |Grant { query, index }: &Grant| {
-                    query.at >= read.received
-                        && *index <= self.dispatched
-                        && (query.needs_entry || read.leader_time.is_some())
-                };
-                let is_allowed =
-                    self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
-                let rule = "a direct read needs a confirmed read index from after its arrival \
-                            (docs/internals/protocol/normal-case.md#direct-reads)";
-                return require(is_allowed, node, rule, || {
-                    format!(
-                        "executes one from {:?} after entry {}; its last read index is {:?}, and \
-                         it was confirmed as the leader at {:?}",
-                        read.received,
-                        self.dispatched,
-                        self.grants.back(),
-                        self.led.confirmed_at
-                    )
-                });
-            }
+            Work::Query(read) => return self.check_read(node, read),
             _ => {}
         }
         Ok(())
+    }
+
+    fn check_read(&self, node: &Node, read: &DirectRead) -> Result {
+        let allows = |Grant { query, index }: &Grant| {
+            query.at >= read.received
+                && *index <= self.dispatched
+                && (query.needs_entry || read.leader_time.is_some())
+        };
+        let is_allowed =
+            self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
+
+        let rule = "a direct read needs a read index confirmed after it arrived \
+            (docs/internals/protocol/normal-case.md#direct-reads)";
+        require(is_allowed, node, rule, || {
+            format!(
+                "executed a read received at {:?} after entry {}; its last read index is {:?}, and \
+                 it was last confirmed as leader at {:?}",
+                read.received,
+                self.dispatched,
+                self.grants.back(),
+                self.led.confirmed_at
+            )
+        })
     }
 }
 

@@ -1,6 +1,7 @@
-//! A leader continues log time from the last heartbeat, by its own monotonic clock
-//! (docs/internals/protocol/sessions.md). A time that is too late ends sessions and leases early.
-//! One that is too early extends them.
+//! A leader continues log time from the last heartbeat, using its own monotonic clock.
+//!
+//! Running ahead would end sessions and leases early, and running behind would extend them. See
+//! docs/internals/protocol/sessions.md.
 
 use std::time::Duration;
 
@@ -12,19 +13,18 @@ use r2p2::Instant;
 use super::rule::require;
 use crate::checkers::violation::Result;
 
-/// Checks the log time that one process writes into its entries and heartbeats as leader.
+/// Checks the log time in a leader's entries and heartbeats.
 #[derive(Debug)]
 pub struct LeaderTime {
-    /// Maximum time without a leader that counts as log time.
+    /// Longest leaderless period that counts towards log time.
     leaderless_max: Duration,
-    /// The latest known log time: from the last heartbeat received, or from the moment when this
-    /// process stepped down.
+    /// Log time as of the last heartbeat, or when this process stepped down.
     heard: Option<Reading>,
-    /// Log time at the election, while the process leads.
+    /// Log time at the election, while this process is leader.
     elected: Option<Reading>,
 }
 
-/// A reading of the log time: in `term`, it was `time` when the process's own clock showed `at`.
+/// In `term`, the log time was `time` when the local clock read `at`.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     term: Term,
@@ -33,7 +33,7 @@ struct Reading {
 }
 
 impl LeaderTime {
-    /// Creates the checker for a process that has received no heartbeat yet.
+    /// Creates a checker for a new process.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             leaderless_max: config.timing.leaderless_max,
@@ -42,7 +42,7 @@ impl LeaderTime {
         }
     }
 
-    /// Records a message of the present term that the node has accepted.
+    /// Records an accepted message from the current term.
     pub fn accepted(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Heartbeat(heartbeat) = message
             && node.consensus().other_leader() == Some(envelope.from)
@@ -55,8 +55,7 @@ impl LeaderTime {
         }
     }
 
-    /// Records that the process was elected leader. `before` is the index of its last entry from
-    /// earlier terms.
+    /// Records an election win. `before` is the index of the last entry from earlier terms.
     pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
         let log = node.consensus().log();
         let heard = self
@@ -65,6 +64,7 @@ impl LeaderTime {
         let continued = heard.map_or(Instant::ZERO, |heard| {
             heard.time + now.since(heard.at).min(self.leaderless_max)
         });
+
         self.elected = Some(Reading {
             term: node.consensus().term(),
             time: continued.max(log.time_at(before)),
@@ -72,7 +72,7 @@ impl LeaderTime {
         });
     }
 
-    /// Records that the process is no longer the leader. Does nothing if it was not the leader.
+    /// Records that the process is no longer leader. A no-op if it wasn't.
     pub fn steps_down(&mut self, now: Instant) {
         if let Some(Reading { term, time, at }) = self.elected.take() {
             self.heard = Some(Reading {
@@ -83,23 +83,23 @@ impl LeaderTime {
         }
     }
 
-    /// Checks the log time in a new entry of the leader.
+    /// Checks the log time in a proposed entry.
     ///
     /// # Errors
-    /// The time is not the log time at the election plus the time that has passed since.
+    /// Fails unless it's the log time at the election plus the time elapsed since.
     pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
         let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
         if has_no_time {
             Ok(())
         } else {
-            self.states(now, node, entry.time)
+            self.check_time(now, node, entry.time)
         }
     }
 
-    /// Checks the log time in a heartbeat that the node sends. Ignores other messages.
+    /// Checks the log time in an outgoing heartbeat, ignoring other messages.
     ///
     /// # Errors
-    /// The time is not the log time at the election plus the time that has passed since.
+    /// Fails unless it's the log time at the election plus the time elapsed since.
     pub fn sends(
         &self,
         now: Instant,
@@ -109,20 +109,20 @@ impl LeaderTime {
     ) -> Result {
         match message {
             Message::Heartbeat(heartbeat) if envelope.term == node.consensus().term() => {
-                self.states(now, node, heartbeat.time)
+                self.check_time(now, node, heartbeat.time)
             }
             _ => Ok(()),
         }
     }
 
-    fn states(&self, now: Instant, node: &Node, time: Instant) -> Result {
+    fn check_time(&self, now: Instant, node: &Node, time: Instant) -> Result {
         let expected = self
             .elected
             .map_or(time, |elected| elected.time + now.since(elected.at));
-        let rule = "log time continues from the last heartbeat, after at most 1 s without a \
-                    leader (docs/internals/protocol/sessions.md)";
+        let rule = "log time must continue from the last heartbeat, counting at most 1 s without \
+        a leader (docs/internals/protocol/sessions.md)";
         require(time == expected, node, rule, || {
-            format!("states {time:?} in place of {expected:?}")
+            format!("used {time:?}, expected {expected:?}")
         })
     }
 }

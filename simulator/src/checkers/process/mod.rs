@@ -1,11 +1,11 @@
-//! Checkers that follow one process of a node, and keep their own records of it.
+//! Checkers that follow a single node process.
 //!
-//! They see each message that the node has accepted and each of its outputs, at the time of its own
-//! clock. So they find a broken rule in the step that breaks it. Visible harm would need further
-//! faults, and hardly ever reaches the history of the clients.
+//! They see every message that the node accepts and every output, timed by its own clock, so they
+//! catch a broken rule in the step that breaks it. It would take further faults for the harm to
+//! show in the client history.
 //!
-//! An output may wait while the node handles further inputs of the same batch. So a check compares
-//! a message only with facts that such an input cannot undo, or only within the current term.
+//! An output may be delayed while the node handles the rest of an input batch. Checks therefore
+//! compare a message only with facts that later inputs can't undo, or only within the current term.
 
 pub mod direct_reads;
 pub mod leader_time;
@@ -35,8 +35,7 @@ use crate::flight::message;
 #[derive(Debug)]
 pub struct ProcessCheckers {
     is_replicated: bool,
-    /// The term that the node leads, and the last entry that was checked as its proposal.
-    leads: Option<(Term, LogIndex)>,
+    leads: Option<Leadership>,
     statements: Statements,
     time: LeaderTime,
     proposals: Proposals,
@@ -45,8 +44,15 @@ pub struct ProcessCheckers {
     witness: Witness,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Leadership {
+    term: Term,
+    /// Index of the last proposal checked.
+    checked: LogIndex,
+}
+
 impl ProcessCheckers {
-    /// Creates the checkers of a process that starts with the data `stored`.
+    /// Creates the checkers for a process that starts from `stored`.
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             is_replicated: config.mode != Mode::Unreplicated,
@@ -60,8 +66,8 @@ impl ProcessCheckers {
         }
     }
 
-    /// Returns whether [`Self::receive`] needs messages of the kind `what`, a name from
-    /// [`crate::Flight::what`]. Other messages need not be parsed.
+    /// Returns whether [`Self::receive`] needs messages of this [kind](crate::Flight::what). Others
+    /// need not be parsed.
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
@@ -79,11 +85,10 @@ impl ProcessCheckers {
         )
     }
 
-    /// Calls `deliver` to hand a message to the node, and checks its effect.
+    /// Hands a message to the node through `deliver`, and checks its effect.
     ///
     /// # Errors
-    /// The node has accepted a message from a process that it must refuse, or [`Self::observe`]
-    /// fails.
+    /// Fails if the node accepts a process that it must refuse, or if [`Self::observe`] fails.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -93,34 +98,32 @@ impl ProcessCheckers {
     ) -> Result {
         self.statements.receives(node, envelope, message);
         self.restart.receives(now, node, envelope, message);
-        let before = ignored(node);
+
+        let ignored_before = ignored(node);
         let commit = node.consensus().commit();
         deliver(node);
         self.observe(now, node)?;
-        // Votes and their replies name a committed entry with its term, which holds in any term. A
+
+        // Vote messages identify a committed entry by index and term, which is valid in any term. A
         // PeerHelloAck has no term, and may permit an early commit.
-        let is_timeless = matches!(
+        let is_valid_in_any_term = matches!(
             message,
             Message::Vote(_) | Message::VoteReply(_) | Message::PeerHelloAck(_)
         );
-        let may_commit = is_timeless || envelope.term == node.consensus().term();
-        let rule = "a message of another term commits nothing \
-                    (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
-        require(
-            may_commit || node.consensus().commit() == commit,
-            node,
-            rule,
-            || format!("follows {message:?}"),
-        )?;
+        let may_commit = is_valid_in_any_term || envelope.term == node.consensus().term();
+        let rule = "a message from another term must not commit entries \
+        (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
+        let holds = may_commit || node.consensus().commit() == commit;
+        require(holds, node, rule, || format!("committed after {message:?}"))?;
         self.reads.received(node, envelope, message);
-        let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
-        if ignored(node) > before
-            || node.is_stopped()
-            || node.stale_store().is_some()
-            || !is_of_member
-        {
+
+        let is_from_peer = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
+        let is_ignored =
+            ignored(node) > ignored_before || node.is_stopped() || node.stale_store().is_some();
+        if is_ignored || !is_from_peer {
             return Ok(());
         }
+
         if envelope.term == node.consensus().term() {
             self.time.accepted(now, node, envelope, message);
             self.proposals.accepted(now, envelope, message);
@@ -134,58 +137,80 @@ impl ProcessCheckers {
         self.restart.persisted(now);
     }
 
-    /// Records that the next step of the node carries out a command of an operator.
+    /// Records that the node's next step executes an operator command.
     pub fn commanded(&mut self) {
         self.proposals.set_commanded(true);
     }
 
-    /// Checks the steps that the node has taken since the last call. No time may have passed since
-    /// those steps.
+    /// Checks the node's steps since the last call, which must all have happened at `now`.
     ///
     /// # Errors
-    /// An election, a commit or a new entry has broken a rule.
+    /// Fails if an election, commit or proposal broke a rule.
     pub fn observe(&mut self, now: Instant, node: &Node) -> Result {
         if !self.is_replicated {
             return Ok(());
         }
-        let raft = node.consensus();
-        let log = node.consensus().log();
         self.restart.observe(node)?;
-        let term = raft.is_leader().then(|| raft.term());
-        if term != self.leads.map(|(term, _)| term) {
+
+        let raft = node.consensus();
+        let term = if raft.is_leader() {
+            Some(raft.term())
+        } else {
+            None
+        };
+        if term != self.leads.map(|leads| leads.term) {
             self.time.steps_down(now);
             self.leads = None;
             if let Some(term) = term {
-                let before = (0..log.last())
-                    .rfind(|index| log.term_at(*index) != Some(term))
-                    .unwrap_or(0);
-                self.leads = Some((term, before));
-                self.statements.leads(term);
-                self.time.leads(now, node, before);
-                self.proposals.leads(now);
-                self.restart.leads(node)?;
+                self.become_leader(now, node, term)?;
             }
         }
-        if let Some((term, checked)) = &mut self.leads {
-            for index in std::mem::replace(checked, log.last()) + 1..=log.last() {
-                self.reads.proposed(now, index, *term);
-                let Some(record) = log.get(index) else {
-                    continue;
-                };
-                self.time.proposes(now, node, &record.entry)?;
-                self.proposals.proposes(now, node, index, &record.entry)?;
-            }
-            self.reads.count_confirmations(now, node);
-        }
+
+        self.check_proposals(now, node)?;
         self.proposals.set_commanded(false);
         Ok(())
     }
 
-    /// Checks an output of the node. Its applier has executed the log up to `applied`, and its disk
-    /// has `stored`.
+    fn become_leader(&mut self, now: Instant, node: &Node, term: Term) -> Result {
+        let log = node.consensus().log();
+        let last_inherited = (0..log.last())
+            .rfind(|index| log.term_at(*index) != Some(term))
+            .unwrap_or(0);
+
+        self.leads = Some(Leadership {
+            term,
+            checked: last_inherited,
+        });
+        self.statements.leads(term);
+        self.time.leads(now, node, last_inherited);
+        self.proposals.leads(now);
+        self.restart.leads(node)
+    }
+
+    fn check_proposals(&mut self, now: Instant, node: &Node) -> Result {
+        let Some(leads) = &mut self.leads else {
+            return Ok(());
+        };
+
+        let log = node.consensus().log();
+        let checked = std::mem::replace(&mut leads.checked, log.last());
+        for index in checked + 1..=log.last() {
+            self.reads.proposed(now, index, leads.term);
+            let Some(record) = log.get(index) else {
+                continue;
+            };
+            self.time.proposes(now, node, &record.entry)?;
+            self.proposals.proposes(now, node, index, &record.entry)?;
+        }
+
+        self.reads.count_confirmations(now, node);
+        Ok(())
+    }
+
+    /// Checks a node's output, given its `applied` index and what's `stored` on its disk.
     ///
     /// # Errors
-    /// The output, or the step that has caused it, breaks a rule.
+    /// Fails if the output or the step that produced it broke a rule.
     pub fn output(
         &mut self,
         now: Instant,
@@ -196,14 +221,16 @@ impl ProcessCheckers {
         if !self.is_replicated {
             return Ok(());
         }
+
         self.observe(now, node)?;
         self.restart.executed(applied);
+
         match output {
             Output::Peers { to, packet } => {
                 let Some((envelope, message)) = message(packet) else {
                     return Ok(());
                 };
-                self.sends(now, node, stored, (*to, &envelope, &message))
+                self.sends(now, node, stored, *to, &envelope, &message)
             }
             Output::Apply(work) => self.gives_work(node, work),
             Output::Persist(batch) => {
@@ -231,12 +258,15 @@ impl ProcessCheckers {
         now: Instant,
         node: &Node,
         stored: Option<&Stored>,
-        (to, envelope, message): (Destination, &Envelope, &Message),
+        to: Destination,
+        envelope: &Envelope,
+        message: &Message,
     ) -> Result {
         self.statements.sends(node, to, envelope, message)?;
-        stored.map_or(Ok(()), |stored| {
-            self.statements.of_disk(node, stored, to, message)
-        })?;
+        if let Some(stored) = stored {
+            self.statements
+                .check_against_disk(node, stored, to, message)?;
+        }
         self.time.sends(now, node, envelope, message)?;
         self.reads.sends(now, node, envelope, message)?;
         self.witness.sends(to, envelope);
@@ -249,7 +279,7 @@ impl ProcessCheckers {
     }
 }
 
-/// Returns the number of messages of other nodes that a node has ignored.
+/// Returns how many peer messages a node has ignored.
 fn ignored(node: &Node) -> u64 {
     let counters = node.counters();
     counters.peer_messages_ignored_other_group

@@ -1,7 +1,6 @@
-//! A leader proposes an entry only if the acknowledgements that it has received permit that
-//! (docs/internals/protocol/normal-case.md#order-and-replier,
-//! docs/internals/protocol/membership.md#membership, docs/internals/protocol/divergence.md#panics,
-//! docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! A leader proposes an entry only if the acknowledgements it has received permit it.
+//!
+//! See docs/internals/protocol/normal-case.md#order-and-replier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,20 +13,18 @@ use r2p2::Instant;
 use super::rule::require;
 use crate::checkers::violation::Result;
 
-/// Checks each entry that one process proposes as leader against the acknowledgements that it has
-/// received.
+/// Checks a leader's proposals against its followers' acknowledgements.
 #[derive(Debug)]
 pub struct Proposals {
     election_timeout: Duration,
-    /// Maximum age of a follower's last acknowledgement for the leader to choose it as replier (the
-    /// node that replies to the client).
+    /// How recently a follower must have acknowledged to be chosen as replier.
     replier_timeout: Duration,
-    /// Fingerprint of the service in the program of this process.
+    /// Fingerprint of the service in this build.
     fingerprint: u64,
     elected: Instant,
-    /// What each follower has last reported in the current term.
+    /// Each follower's latest report in the current term.
     followers: BTreeMap<MemberId, Follower>,
-    /// Whether the present step carries out a command of an operator.
+    /// Whether the current step executes an operator command.
     is_commanded: bool,
 }
 
@@ -35,12 +32,12 @@ pub struct Proposals {
 struct Follower {
     heard: Instant,
     applied: LogIndex,
-    /// Fingerprint of the service to which the follower agrees; 0 for none.
+    /// The service fingerprint that the follower agrees to, or 0.
     fingerprint: u64,
 }
 
 impl Proposals {
-    /// Creates the checker for a process that has not been leader yet.
+    /// Creates a checker for a new process.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             election_timeout: config.timing.election_min(),
@@ -52,85 +49,80 @@ impl Proposals {
         }
     }
 
-    /// Records that this process was elected leader, and forgets the followers' earlier reports.
+    /// Records an election win, discarding earlier reports.
     pub fn leads(&mut self, now: Instant) {
         self.elected = now;
         self.followers.clear();
     }
 
-    /// Records whether the present step carries out a command of an operator.
+    /// Records whether the current step executes an operator command.
     pub fn set_commanded(&mut self, is_commanded: bool) {
         self.is_commanded = is_commanded;
     }
 
-    /// Records a message of the present term that the node has accepted.
+    /// Records an accepted message from the current term.
     pub fn accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
-        if matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
-            let follower = self.followers.entry(envelope.from).or_default();
-            follower.heard = now;
-            if let Message::AppendAck(ack) = message {
-                follower.applied = ack.applied;
-                follower.fingerprint = if ack.version > 0 {
-                    ack.fingerprint
-                } else {
-                    follower.fingerprint
-                };
+        if !matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
+            return;
+        }
+
+        let follower = self.followers.entry(envelope.from).or_default();
+        follower.heard = now;
+        if let Message::AppendAck(ack) = message {
+            follower.applied = ack.applied;
+            if ack.version > 0 {
+                follower.fingerprint = ack.fingerprint;
             }
         }
     }
 
-    /// Checks the new entry of the leader at `index`.
+    /// Checks the entry that the leader proposed at `index`.
     ///
     /// # Errors
-    /// The leader has not received the acknowledgements that this kind of entry requires.
+    /// Fails if the acknowledgements that this kind of entry requires are missing.
     pub fn proposes(&self, now: Instant, node: &Node, index: LogIndex, entry: &Entry) -> Result {
         let me = node.me();
         let log = node.consensus().log();
         let members = log.membership_at(index);
         let is_heard = |id| id == me || self.fresh(now, id).is_some();
-        let proposes = || {
-            format!(
-                "proposes entry {index} at {now:?}, and has heard {:?}",
-                self.followers
-            )
+        let describe = || {
+            let followers = &self.followers;
+            format!("proposed entry {index} at {now:?}; followers: {followers:?}")
         };
+
         match entry.kind {
             EntryKind::TermStart => Ok(()),
             EntryKind::Membership => {
-                let rule = "a membership needs a quorum of its voters that the leader hears \
-                            (docs/internals/protocol/membership.md#membership)";
-                require(members.is_quorum(is_heard), node, rule, proposes)
+                let rule = "a quorum of a new membership's voters must be reachable \
+        (docs/internals/protocol/membership.md#membership)";
+                require(members.is_quorum(is_heard), node, rule, describe)
             }
             EntryKind::Settings => {
                 self.check_upgrade(now, node, index)?;
                 self.check_skips(node, index)
             }
             _ => {
-                // The votes for the leader count as long as acknowledgements do.
+                // A new leader's votes count for as long as acknowledgements do.
                 let is_new = now.since(self.elected) <= self.election_timeout;
-                let rule = "a leader that hears no quorum orders nothing \
-                            (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
-                require(is_new || members.is_quorum(is_heard), node, rule, proposes)?;
-                let is_fresh = |id| {
+                let rule = "a leader without a quorum must not order requests \
+        (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
+                require(is_new || members.is_quorum(is_heard), node, rule, describe)?;
+
+                let is_responsive = |id| {
                     self.followers
                         .get(&id)
-                        .is_some_and(|it| now.since(it.heard) <= self.replier_timeout)
+                        .is_some_and(|follower| now.since(follower.heard) <= self.replier_timeout)
                 };
-                let is_eligible = |id: MemberId| id.node() == entry.replier && is_fresh(id);
-                let rule = "the replier is the leader, or a voter that it has lately heard \
-                            (docs/internals/protocol/normal-case.md#order-and-replier)";
-                require(
-                    entry.replier == me.node() || members.incoming().any(is_eligible),
-                    node,
-                    rule,
-                    proposes,
-                )
+                let is_replier = |id: MemberId| id.node() == entry.replier && is_responsive(id);
+                let is_eligible = entry.replier == me.node() || members.incoming().any(is_replier);
+                let rule = "the replier must be the leader or a recently heard voter \
+        (docs/internals/protocol/normal-case.md#order-and-replier)";
+                require(is_eligible, node, rule, describe)
             }
         }
     }
 
-    /// Returns the last report of follower `id`, if the leader received it within the last election
-    /// timeout.
+    /// Returns a follower's last report if it's at most an election timeout old.
     fn fresh(&self, now: Instant, id: MemberId) -> Option<&Follower> {
         self.followers
             .get(&id)
@@ -142,39 +134,40 @@ impl Proposals {
         let before = log.settings_at(index - 1);
         let after = log.settings_at(index);
         let members = log.membership_at(index);
-        let [old, new] =
-            [before, after].map(|settings| (settings.service_version(), settings.service.format()));
-        if old == new || old.0 == 0 {
+
+        let old_version = before.service_version();
+        let new_version = after.service_version();
+        let old_format = before.service.format();
+        let new_format = after.service.format();
+        if old_version == 0 || (old_version == new_version && old_format == new_format) {
             return Ok(());
         }
-        // Only an operator can end a hold, or leave out members that are silent.
+
         let agrees = |id| {
             id == node.me()
                 || self
                     .fresh(now, id)
-                    .is_some_and(|it| it.fingerprint == self.fingerprint)
+                    .is_some_and(|follower| follower.fingerprint == self.fingerprint)
         };
-        let is_permitted = match self.is_commanded {
-            true => members.is_quorum(agrees),
-            false => {
-                !before.is_upgrade_held
-                    && members.awaited.is_empty()
-                    && members.members.keys().copied().all(agrees)
-            }
+        // Only an operator can lift a hold or override silent members.
+        let is_permitted = if self.is_commanded {
+            members.is_quorum(agrees)
+        } else {
+            !before.is_upgrade_held
+                && members.awaited.is_empty()
+                && members.members.keys().copied().all(agrees)
         };
-        let rule = "the version rises when all members have lately stated the new program \
-                    (docs/internals/protocol/upgrades.md#rolling-upgrade)";
-        require(
-            is_permitted && new.0 >= old.0 && new.1 >= old.1,
-            node,
-            rule,
-            || {
-                format!(
-                    "changes {old:?} to {new:?} at index {index} and {now:?}, and has heard {:?}",
-                    self.followers
-                )
-            },
-        )
+        let is_upgrade = new_version >= old_version && new_format >= old_format;
+
+        let rule = "the version may rise only when all members recently reported the new build \
+        (docs/internals/protocol/upgrades.md#rolling-upgrade)";
+        require(is_permitted && is_upgrade, node, rule, || {
+            format!(
+                "changed version {old_version} (format {old_format:?}) to {new_version} (format \
+                 {new_format:?}) at index {index}, time {now:?}; followers: {:?}",
+                self.followers
+            )
+        })
     }
 
     fn check_skips(&self, node: &Node, index: LogIndex) -> Result {
@@ -182,6 +175,7 @@ impl Proposals {
         let before = log.settings_at(index - 1);
         let after = log.settings_at(index);
         let members = log.membership_at(index);
+
         let Some(&skipped) = after
             .skipped
             .keys()
@@ -189,6 +183,7 @@ impl Proposals {
         else {
             return Ok(());
         };
+
         let applied = |id| {
             if id == node.me() {
                 Some(node.applied())
@@ -196,14 +191,15 @@ impl Proposals {
                 Some(self.followers.get(&id)?.applied)
             }
         };
-        let is_open = members
+        let is_unexecuted = members
             .members
             .keys()
             .all(|id| applied(*id).is_some_and(|applied| applied < skipped));
-        let rule = "an entry is skipped only if each member reports that it has not executed it \
+
+        let rule = "an entry may be skipped only if all members report not having executed it \
                     (docs/internals/protocol/divergence.md#panics)";
-        require(is_open, node, rule, || {
-            format!("skips entry {skipped}, and has heard {:?}", self.followers)
+        require(is_unexecuted, node, rule, || {
+            format!("skipped entry {skipped}; followers: {:?}", self.followers)
         })
     }
 }

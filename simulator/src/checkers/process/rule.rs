@@ -1,10 +1,10 @@
-//! The violation that all checkers of a process report.
+//! Violation reporting shared by the process checkers.
 
 use hovercraft_core::Node;
 
 use crate::checkers::violation::{Result, Violation};
 
-/// Returns a violation of `rule` by `node`, unless `holds`. `what` says what the node does.
+/// Reports a violation of `rule` unless `holds`. `what` describes what the node did.
 pub(super) fn require(
     holds: bool,
     node: &Node,

@@ -1,6 +1,6 @@
-//! Checks that a message states only what its sender really has, and that the sender is entitled to
-//! send it (docs/internals/protocol/messages.md, docs/internals/protocol/normal-case.md,
-//! docs/internals/protocol/restart.md). The receiver cannot check either.
+//! A message claims only what its sender really has, and is entitled to send.
+//!
+//! The receiver can verify neither. See docs/internals/protocol/messages.md.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,42 +13,42 @@ use super::rule::require;
 use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
-const TRUE: &str =
-    "a message states only what its sender has (docs/internals/protocol/messages.md)";
+const TRUTHFUL: &str =
+    "a message must agree with its sender's state (docs/internals/protocol/messages.md)";
 const PASSIVE: &str =
-    "a node with damaged or old data promises nothing (docs/internals/protocol/restart.md)";
-const STORED: &str = "a message names the last batch with a promise that is safe \
-                      (docs/internals/protocol/restart.md)";
+    "a node with damaged or stale data must not make promises (docs/internals/protocol/restart.md)";
+const STORED: &str = "a message must report the last durable batch containing a promise \
+(docs/internals/protocol/restart.md)";
 
-/// Number of requests for votes that are remembered. A vote waits for at most 256 others.
+/// Number of vote requests to remember. A vote waits behind at most 256 others.
 const CANDIDATES_MAX: usize = 4096;
 
-/// Checks that the messages of one process agree with its state and with its disk.
+/// Checks a process's messages against its state and its disk.
+///
+/// A write batch contains a *promise* if it has a vote or entries.
 #[derive(Debug, Default)]
 pub struct Statements {
-    /// The terms that the process has led.
     led: BTreeSet<Term>,
-    /// Term and candidate of the requests for votes whose log was at least as new as the node's.
+    /// Term and candidate of the vote requests whose log was at least as up to date as ours.
     candidates: Recent<(Term, NodeId), (), CANDIDATES_MAX>,
-    /// Numbers of the write batches that contain a vote or entries and are not yet durable.
+    /// Numbers of the pending write batches that contain a promise.
     promising: VecDeque<u64>,
-    /// Number of the last durable write batch, and of the last durable one that contains a vote or
-    /// entries.
-    safe: (u64, u64),
-    /// The value of `safe.1` when the node last had no pending output. All messages that now wait
-    /// to be sent are newer.
-    promised: u64,
-    /// Whether the node had damaged data or a stale (rolled-back) store when it last had no pending
-    /// output.
+    /// Number of the last durable batch.
+    durable: u64,
+    /// Number of the last durable batch that contains a promise.
+    durable_promise: u64,
+    /// `durable_promise` when the node was last idle. All queued messages are newer.
+    idle_promise: u64,
+    /// Whether the node had damaged data or a stale store when it was last idle.
     was_passive: bool,
-    /// The last term whose leader the node has known. Its log may have changed in that term.
+    /// The last term in which the node knew a leader, and so may have changed its log.
     has_followed: Term,
-    /// Terms of the entries that the journal has after all write batches so far.
+    /// Terms of the entries in the WAL, including pending batches.
     journal: Terms,
 }
 
 impl Statements {
-    /// Creates the checker for a process that starts with the data `stored`.
+    /// Creates a checker for a process that starts from `stored`.
     pub fn new(stored: &Stored) -> Self {
         Self {
             journal: stored.log.clone(),
@@ -72,29 +72,29 @@ impl Statements {
         }
     }
 
-    /// Checks a write batch that the node gives to its disk.
+    /// Checks a write batch that the node submits.
     ///
     /// # Errors
-    /// The entry before those of the batch differs between the journal and the node's log.
+    /// Fails if the WAL and the node's log disagree on the entry preceding the batch.
     pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
-        let before = batch.first.saturating_sub(1);
-        batch
-            .compacted
-            .into_iter()
-            .for_each(|compacted| self.journal.compact(compacted));
+        if let Some(compacted) = batch.compacted {
+            self.journal.compact(compacted);
+        }
         if batch.is_truncation() {
             self.journal.truncate(batch.first);
         } else if !batch.is_repair && !batch.records.is_empty() {
+            let before = batch.first.saturating_sub(1);
             let found = self.journal.term_at(before);
             let own = node.consensus().log().term_at(before);
-            let rule = "the batches of a node repeat each change of its log \
+            let rule = "write batches must reflect every change to the log \
                         (docs/internals/protocol/restart.md)";
             require(own.is_none() || found == own, node, rule, || {
-                format!("stores {found:?} at index {before}")
+                format!("has term {found:?} at index {before} of its WAL")
             })?;
             self.journal
                 .put(batch.first, batch.records.iter().map(|record| record.term));
         }
+
         if !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty()) {
             self.promising.push_back(batch.number);
         }
@@ -103,32 +103,31 @@ impl Statements {
 
     /// Records that the node's write batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) {
-        self.safe.0 = number;
-        while let Some(promised) = self
-            .promising
-            .front()
-            .copied()
-            .filter(|promised| *promised <= number)
+        self.durable = number;
+        while let Some(&batch) = self.promising.front()
+            && batch <= number
         {
             self.promising.pop_front();
-            self.safe.1 = promised;
+            self.durable_promise = batch;
         }
     }
 
-    /// Returns the number of the last durable write batch that contains a vote or entries.
+    /// Returns the number of the last durable batch that contains a promise.
     pub fn promised(&self) -> u64 {
-        self.safe.1
+        self.durable_promise
     }
 
-    /// Checks a node that has no more outputs.
+    /// Checks an idle node.
     ///
     /// # Errors
-    /// The node states that it is ready, although it cannot serve.
+    /// Fails if it reports being ready although it can't serve.
     pub fn settled(&mut self, node: &Node) -> Result {
-        (self.promised, self.was_passive) = (self.safe.1, is_passive(node));
+        self.idle_promise = self.durable_promise;
+        self.was_passive = is_passive(node);
         if node.consensus().leader().is_some() {
             self.has_followed = node.consensus().term();
         }
+
         let has_role = |members: &Membership| {
             members
                 .get(node.me())
@@ -139,17 +138,18 @@ impl Statements {
             && node.consensus().leader().is_some()
             && has_role(node.membership())
             && has_role(node.committed_membership());
-        let rule = "only a sound member with a leader is ready \
+
+        let rule = "only a healthy member with a leader may be ready \
                     (docs/internals/protocol/membership.md#membership)";
         require(serves || node.ready_until().is_none(), node, rule, || {
-            "is ready".to_owned()
+            "reported being ready".to_owned()
         })
     }
 
     /// Checks a message that the node sends.
     ///
     /// # Errors
-    /// The message states something false, or the node may not send it.
+    /// Fails if the message is false or the node isn't entitled to send it.
     pub fn sends(
         &self,
         node: &Node,
@@ -157,22 +157,38 @@ impl Statements {
         envelope: &Envelope,
         message: &Message,
     ) -> Result {
-        let raft = node.consensus();
-        let term = envelope.term;
         let stored = envelope.stored;
-        let sends = || format!("sends {message:?} in term {term}");
+        let is_last_promise = (self.idle_promise..=self.durable).contains(&stored);
+        require(is_last_promise, node, STORED, || {
+            format!(
+                "reported batch {stored}; batch {} has a promise, and batch {} is durable",
+                self.idle_promise, self.durable
+            )
+        })?;
+
+        let term = envelope.term;
+        self.check_entitled(node, to, term, message)?;
         require(
-            (self.promised..=self.safe.0).contains(&stored),
+            self.is_truthful(node, term, message),
             node,
-            STORED,
+            TRUTHFUL,
             || {
-                format!(
-                    "names batch {stored}; batch {} has a promise, and {} is safe",
-                    self.promised, self.safe.0
-                )
+                let raft = node.consensus();
+                format!("sent {message:?} in term {term}, but its state is {raft:?}")
             },
-        )?;
-        let is_of_leader = matches!(
+        )
+    }
+
+    fn check_entitled(
+        &self,
+        node: &Node,
+        to: Destination,
+        term: Term,
+        message: &Message,
+    ) -> Result {
+        let describe = || format!("sent {message:?} in term {term}");
+
+        let is_leader_only = matches!(
             message,
             Message::Append(_)
                 | Message::Heartbeat(_)
@@ -182,73 +198,74 @@ impl Statements {
                 | Message::Behind(_)
                 | Message::Arm(_)
         );
-        let rule = "only the leader of a term sends its entries and notices \
+        let rule = "only the leader of a term may send its entries and notices \
                     (docs/internals/protocol/messages.md)";
-        require(!is_of_leader || self.led.contains(&term), node, rule, sends)?;
+        require(
+            !is_leader_only || self.led.contains(&term),
+            node,
+            rule,
+            describe,
+        )?;
         let is_promise = match message {
             Message::Vote(vote) => !vote.pre,
             Message::VoteReply(reply) => !reply.reject,
             Message::AppendAck(ack) => ack.matched > 0,
             Message::ReadAck(_) => true,
-            _ => is_of_leader,
+            _ => is_leader_only,
         };
-        require(
-            !(is_promise && self.was_passive && is_passive(node)),
-            node,
-            PASSIVE,
-            sends,
-        )?;
-        if let (
-            Message::VoteReply(reply),
-            Destination::Peer {
+        let has_stayed_passive = self.was_passive && is_passive(node);
+        require(!(is_promise && has_stayed_passive), node, PASSIVE, describe)?;
+
+        if let Message::VoteReply(reply) = message
+            && let Destination::Peer {
                 node: candidate, ..
-            },
-        ) = (message, to)
+            } = to
             && !reply.pre
             && !reply.reject
         {
-            let rule = "a node votes only for a log that is at least as new as its own \
-                        (docs/internals/protocol/invariants.md#rafts-guarantees)";
-            require(
-                self.candidates.contains(&(term, candidate)),
-                node,
-                rule,
-                || format!("votes for {candidate}"),
-            )?;
+            let is_up_to_date = self.candidates.contains(&(term, candidate));
+            let rule = "a node may vote only for a log at least as up to date as its own \
+        (docs/internals/protocol/invariants.md#rafts-guarantees)";
+            require(is_up_to_date, node, rule, || {
+                format!("voted for {candidate}")
+            })?;
         }
-        let log = raft.log();
-        let is_present = term == raft.term();
-        if matches!(message, Message::Append(append) if append.arm != 0) && is_present {
+
+        let raft = node.consensus();
+        if matches!(message, Message::Append(append) if append.arm != 0) && term == raft.term() {
             let is_changing =
-                raft.membership().is_joint() || log.membership_since() > raft.commit();
-            require(
-                !is_changing,
-                node,
-                "no Append is armed during a membership change \
-                 (docs/internals/protocol/invariants.md#the-aggregator-only-repeats)",
-                sends,
-            )?;
+                raft.membership().is_joint() || raft.log().membership_since() > raft.commit();
+            let rule = "an Append must not be armed during a membership change \
+        (docs/internals/protocol/invariants.md#the-aggregator-only-repeats)";
+            require(!is_changing, node, rule, describe)?;
         }
+        Ok(())
+    }
+
+    fn is_truthful(&self, node: &Node, term: Term, message: &Message) -> bool {
+        let raft = node.consensus();
+        let log = raft.log();
+        let is_current = term == raft.term();
         let is_committed = |index, term| {
             index <= raft.commit() && log.term_at(index).is_none_or(|own| own == term)
         };
-        let is_true = match message {
-            Message::Append(append) => !is_present || is_from_log(node, append),
+        match message {
+            Message::Append(append) => !is_current || is_from_log(node, append),
             Message::Heartbeat(heartbeat) => {
-                heartbeat.commit <= raft.commit() && (!is_present || heartbeat.last <= log.last())
+                heartbeat.commit <= raft.commit() && (!is_current || heartbeat.last <= log.last())
             }
             Message::CommitNotice(notice) => notice.commit <= raft.commit(),
             Message::ReadRound(round) => round.commit <= raft.commit(),
             Message::AppendAck(ack) => {
-                let has_epoch = ack.arm == 0 || !is_present || ack.epoch == raft.membership().epoch;
+                let has_epoch = ack.arm == 0 || !is_current || ack.epoch == raft.membership().epoch;
                 ack.commit <= raft.commit() && ack.applied <= node.applied() && has_epoch
             }
             Message::Vote(vote) => {
-                // A request may wait for a slow disk until its term has had a leader.
+                // A slow disk may delay the request until its term already has a leader.
                 let had_leader =
                     raft.leader().is_some() || self.has_followed == term || raft.last().0 == term;
                 let is_candidate =
-                    is_present && !vote.pre && !had_leader && raft.commit() <= vote.last;
+                    is_current && !vote.pre && !had_leader && raft.commit() <= vote.last;
                 is_committed(vote.commit, vote.commit_term)
                     && (!is_candidate || (vote.last_term, vote.last) == raft.last())
             }
@@ -258,18 +275,15 @@ impl Statements {
             Message::Installed(installed) => is_committed(installed.index, installed.term),
             Message::StateHash(hash) => hash.index <= raft.commit(),
             _ => true,
-        };
-        require(is_true, node, TRUE, || {
-            format!("{}, but has {raft:?}", sends())
-        })
+        }
     }
 
-    /// Checks a message against `stored`, the durable contents of the sender's disk.
+    /// Checks a message against the durable contents of the sender's disk.
     ///
     /// # Errors
-    /// A PeerHelloAck accepts a process that a restart would forget, or the node reports an entry
-    /// as absent although it has it.
-    pub fn of_disk(
+    /// Fails if a PeerHelloAck accepts a process that a restart would forget, or if the node
+    /// reports an entry that it has as absent.
+    pub fn check_against_disk(
         &self,
         node: &Node,
         stored: &Stored,
@@ -282,11 +296,11 @@ impl Statements {
                     .peers
                     .iter()
                     .any(|peer| peer.member.node() == to && peer.process == peer_hello_ack.process);
-                let rule = "a node stores the start of a process before it accepts it \
+                let rule = "a node must persist a process's start before accepting it \
                             (docs/internals/protocol/restart.md)";
                 require(is_stored, node, rule, || {
                     format!(
-                        "sends {to} {peer_hello_ack:?}, and has stored {:?}",
+                        "sent {peer_hello_ack:?} to {to}, but has stored {:?}",
                         stored.peers
                     )
                 })
@@ -294,18 +308,17 @@ impl Statements {
             (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
                 let index = reply.fetch.index;
                 let term = Some(reply.fetch.term);
-                // A node in repair may have dropped the entry as outdated, and wait for its disk.
+                // During a repair, the node may have dropped the entry as outdated without that
+                // having reached the disk.
                 let kept = if node.damaged_at().is_some() {
                     self.journal.term_at(index)
                 } else {
                     node.consensus().log().term_at(index)
                 };
-                require(
-                    kept != term || stored.log.term_at(index) != term,
-                    node,
-                    TRUE,
-                    || format!("denies entry {index}"),
-                )
+                let has_entry = kept == term && stored.log.term_at(index) == term;
+                require(!has_entry, node, TRUTHFUL, || {
+                    format!("reported entry {index} as absent")
+                })
             }
             _ => Ok(()),
         }
@@ -316,11 +329,12 @@ fn is_passive(node: &Node) -> bool {
     node.damaged_at().is_some() || node.stale_store().is_some()
 }
 
-/// Returns whether an Append agrees with the log of its leader, as far as that is in memory.
+/// Returns whether an Append agrees with the in-memory part of its leader's log.
 fn is_from_log(node: &Node, append: &Append) -> bool {
     let raft = node.consensus();
-    let log = node.consensus().log();
+    let log = raft.log();
     let mut entries = append.entries.0.iter().zip(append.prev + 1..);
+
     append.last() <= log.last()
         && append.commit <= raft.commit()
         && append.persisted <= raft.persisted()

@@ -1,6 +1,7 @@
-//! Checks that a node acts as a witness: it remembers the last write batch that each other member
-//! has reported (docs/internals/protocol/restart.md). It must store those reports, and accept no
-//! process whose data lacks a reported batch. It must also report its own last batch to the others.
+//! Each node is a witness to the last write batch that the other members reported.
+//!
+//! It must persist those reports, refuse any process whose data is missing a reported batch, and
+//! report its own last batch. See docs/internals/protocol/restart.md.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,54 +15,54 @@ use r2p2::Instant;
 use super::rule::require;
 use crate::checkers::violation::Result;
 
-/// Number of rounds within which a node must write the batch numbers of other members to its disk,
-/// and report its own. It picks them up in one round, and waits one more for a write batch with
-/// other contents.
+/// Rounds within which a node must persist its peers' batch numbers and report its own: one to
+/// collect them, and one to wait for a write batch to piggyback on.
 const ROUNDS: usize = 2;
 
-/// Checks that one process remembers how much the other members have stored, and refuses those that
-/// have lost data.
+/// Checks that a process remembers how much its peers have stored, and refuses those that have lost
+/// data.
 #[derive(Debug)]
 pub struct Witness {
     boot_ids: BTreeMap<MemberId, u64>,
-    /// For each member: the latest write batch that it has reported in a message that this node
-    /// accepted.
+    /// The latest batch that each member reported in an accepted message.
     heard: Vec<PeerStorage>,
-    /// For each member: the latest of its write batches that this node has recorded in a write to
-    /// its own disk.
+    /// The latest batch of each member that this node has written to its own disk.
     written: Vec<PeerStorage>,
-    /// Number of this node's latest write batch that it has reported in a message to the whole
-    /// group.
-    told: u64,
-    /// Length of a round, in which the node exchanges batch numbers at least once, and the time at
-    /// which the current round ends.
-    round: (Duration, Instant),
-    /// For the start of each recent round, oldest first: a copy of `heard`, and this node's last
-    /// write batch with a vote or entries.
-    due: [(Vec<PeerStorage>, u64); ROUNDS],
+    /// Our latest batch number announced to the whole group.
+    announced: u64,
+    /// The node exchanges batch numbers at least once per round.
+    round_len: Duration,
+    round_end: Instant,
+    /// The recent rounds, oldest first.
+    rounds: [Round; ROUNDS],
+}
+
+/// What a node knew at the start of a round.
+#[derive(Debug, Default)]
+struct Round {
+    heard: Vec<PeerStorage>,
+    /// Our last batch with a vote or entries.
+    promised: u64,
 }
 
 impl Witness {
-    /// Creates the checker for a process that starts with the data `stored`.
+    /// Creates a checker for a process that starts from `stored`.
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             boot_ids: stored.boot_ids.iter().copied().collect(),
             heard: stored.peers.clone(),
             written: stored.peers.clone(),
-            told: 0,
-            round: (
-                config.timing.election_min() + config.timing.tick,
-                Instant::ZERO,
-            ),
-            due: Default::default(),
+            announced: 0,
+            round_len: config.timing.election_min() + config.timing.tick,
+            round_end: Instant::ZERO,
+            rounds: Default::default(),
         }
     }
 
     /// Checks a message that the node has accepted.
     ///
     /// # Errors
-    /// The sender has another boot id than before, or lacks a write batch that it has earlier
-    /// reported to this node.
+    /// Fails if the sender's boot id has changed, or it's missing a batch that it reported earlier.
     pub fn accepted(&mut self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let Envelope {
             from: member,
@@ -70,6 +71,7 @@ impl Witness {
             stored,
             ..
         } = *envelope;
+
         let known = self
             .heard
             .iter()
@@ -81,25 +83,25 @@ impl Witness {
             _ => false,
         });
         let is_same = *self.boot_ids.entry(member).or_insert(boot_id) == boot_id;
-        let rule = "a witness accepts no process that has forgotten a promise \
+
+        let rule = "a witness must not accept a process that has forgotten a promise \
                     (docs/internals/protocol/restart.md)";
         require(is_same && has_data, node, rule, || {
-            format!("knows {known:?}, and accepts {envelope:?}")
+            format!("accepted {envelope:?} despite knowing {known:?}")
         })?;
+
         if known.is_none_or(|known| known.process != process || known.stored < stored) {
-            PeerStorage::update(
-                &mut self.heard,
-                &[PeerStorage {
-                    member,
-                    process,
-                    stored,
-                }],
-            );
+            let report = PeerStorage {
+                member,
+                process,
+                stored,
+            };
+            PeerStorage::update(&mut self.heard, &[report]);
         }
         Ok(())
     }
 
-    /// Records the reports about other members in a write batch that the node gives to its disk.
+    /// Records the peer reports in a write batch that the node submits.
     pub fn persists(&mut self, batch: &Persist) {
         PeerStorage::update(&mut self.written, &batch.peers);
     }
@@ -107,58 +109,69 @@ impl Witness {
     /// Records a message that the node sends.
     pub fn sends(&mut self, to: Destination, envelope: &Envelope) {
         if to == Destination::Group {
-            self.told = self.told.max(envelope.stored);
+            self.announced = self.announced.max(envelope.stored);
         }
     }
 
-    /// Checks a node that has no more outputs and no overdue timer. `promised` is the number of its
-    /// last durable batch with a vote or entries.
+    /// Checks an idle node with no overdue timer. `promised` is its last durable batch with a vote
+    /// or entries.
     ///
     /// # Errors
-    /// After `ROUNDS` rounds, the node has not stored a member's batch number, or has not reported
-    /// its own to the group.
+    /// Fails if the node takes more than `ROUNDS` rounds to persist a member's batch number or
+    /// announce its own.
     pub fn settled(&mut self, now: Instant, node: &Node, promised: u64) -> Result {
-        if now < self.round.1 {
+        if now < self.round_end {
             return Ok(());
         }
-        self.round.1 = now + self.round.0;
-        let (heard, promised) = std::mem::replace(&mut self.due[0], (self.heard.clone(), promised));
-        self.due.rotate_left(1);
-        let rule = "members learn and store within 300 ms how much a node has stored \
-                    (docs/internals/protocol/restart.md)";
-        let is_written = |news: &&PeerStorage| {
-            let written = self
-                .written
-                .iter()
-                .find(|written| written.member == news.member);
-            news.stored == 0
-                || written.is_some_and(|it| it.process != news.process || it.stored >= news.stored)
+
+        self.round_end = now + self.round_len;
+        let round = Round {
+            heard: self.heard.clone(),
+            promised,
         };
-        let lost = heard
-            .iter()
-            .find(|news| node.membership().get(news.member).is_some() && !is_written(news));
+        let oldest = std::mem::replace(&mut self.rounds[0], round);
+        self.rounds.rotate_left(1);
+
+        let rule = "members must learn and persist each other's batch numbers within 300 ms \
+        (docs/internals/protocol/restart.md)";
+        let lost = oldest.heard.iter().find(|report| {
+            node.membership().get(report.member).is_some() && !self.is_written(report)
+        });
         require(lost.is_none(), node, rule, || {
-            format!("has not stored {lost:?}")
+            format!("has not persisted {lost:?}")
         })?;
-        // A leader's heartbeats tell the members, and an earlier leader begins to tell in this
-        // round.
+
+        // A leader announces through its heartbeats, and a former leader only starts announcing in
+        // this round.
         let may_be_silent = node.counters().elections_won > 0 || node.consensus().term() == 0;
-        require(may_be_silent || self.told >= promised, node, rule, || {
-            format!("has not told of batch {promised}")
+        let has_announced = self.announced >= oldest.promised;
+        require(may_be_silent || has_announced, node, rule, || {
+            format!("has not announced batch {}", oldest.promised)
         })
+    }
+
+    fn is_written(&self, report: &PeerStorage) -> bool {
+        if report.stored == 0 {
+            return true;
+        }
+
+        self.written
+            .iter()
+            .find(|written| written.member == report.member)
+            .is_some_and(|written| {
+                written.process != report.process || written.stored >= report.stored
+            })
     }
 }
 
-/// Returns whether a store with the history of process starts `starts` contains the batch `known`,
-/// written by the process that `known` names.
+/// Returns whether a store with this history of `starts` contains the `known` batch, written by the
+/// same process.
 fn has_batch(starts: &Starts, known: PeerStorage) -> bool {
     let writer = starts
         .iter()
         .filter(|start| start.loaded < known.stored)
         .last();
-    starts
-        .iter()
-        .last()
-        .is_some_and(|newest| newest.loaded >= known.stored)
+    let newest = starts.iter().last();
+    newest.is_some_and(|newest| newest.loaded >= known.stored)
         && writer.is_none_or(|writer| writer.process == known.process)
 }
