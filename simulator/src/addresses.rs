@@ -1,4 +1,4 @@
-//! Addresses of all processes in a world.
+//! The address plan of a simulated world.
 
 use std::net::Ipv4Addr;
 
@@ -9,28 +9,28 @@ use crate::flight::Party;
 
 pub(crate) const REQUEST_PORT: u16 = 9000;
 pub(crate) const PEER_PORT: u16 = 9100;
-/// Port from which a starting node sends its requests to the members.
+/// Source port for the requests that a node sends to the members during startup.
 pub(crate) const START_PORT: u16 = 9300;
 
-/// Returns the address at which a node receives requests.
+/// Where node `id` receives requests.
 pub fn request_address(id: u16) -> Address {
     Address::v4(Ipv4Addr::new(10, 0, 0, id as u8), REQUEST_PORT)
 }
 
-/// Returns the address at which a node receives messages from other nodes.
+/// Where node `id` receives messages from its peers.
 pub fn peer_address(id: u16) -> Address {
     Address::v4(Ipv4Addr::new(10, 0, 0, id as u8), PEER_PORT)
 }
 
-/// Returns the address that all aggregators share.
+/// The address shared by all aggregators.
 pub fn aggregator_address() -> Address {
     Address::v4(Ipv4Addr::new(10, 2, 0, 1), 9200)
 }
 
-/// Multicast address of the nodes' internal messages. The world delivers to its receivers itself.
+/// Multicast group for internal messages. The world does the fan-out itself.
 pub(crate) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
 
-/// Returns a client's address.
+/// The address of client `number`.
 pub fn client_address(number: usize) -> Address {
     Address::v4(
         Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8),
@@ -38,15 +38,15 @@ pub fn client_address(number: usize) -> Address {
     )
 }
 
-/// Returns the address of the gateway or router.
+/// The address of the gateway or router.
 pub fn gateway_address() -> Address {
     Address::v4(Ipv4Addr::new(10, 3, 0, 1), REQUEST_PORT)
 }
 
-/// Multicast address for requests. The world delivers to its receivers itself.
+/// Multicast group for requests. The world does the fan-out itself.
 pub(crate) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
 
-/// Returns all addresses of a node.
+/// All addresses of node `id`.
 pub fn addresses(id: u16) -> Addresses {
     Addresses {
         peers: peer_address(id),
@@ -55,35 +55,33 @@ pub fn addresses(id: u16) -> Addresses {
     }
 }
 
-/// Returns what `address` of a node becomes after its host has moved `moves` times.
+/// A node's `address` after its host has moved `moves` times.
 pub(crate) fn after_moves(address: Address, moves: u8) -> Address {
     let [a, b, _, d] = octets(address);
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
-/// Returns the position of a node's host among all hosts.
+/// The index of a node's host.
 pub(crate) fn slot(id: u16) -> usize {
     usize::from(id - 1)
 }
 
-/// Returns the identity of the first node on a host.
+/// The first incarnation of node `id`.
 pub(crate) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
-/// Returns the first membership of a group with `nodes` nodes.
 pub(crate) fn first_membership(nodes: u16) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
-/// Returns the party at an address, in a world with `hosts` hosts and `clients` clients.
 pub(crate) fn party(address: Address, hosts: u16, clients: usize) -> Party {
     let [a, b, c, d] = octets(address);
     match (a, b) {
         (10, 2) if address == aggregator_address() => Party::Aggregator(0),
         (10, 3) if address == gateway_address() => Party::Gateway,
         (10, 0) if (1..=hosts).contains(&u16::from(d)) => Party::Node(u16::from(d)),
-        // A flipped bit can produce an address that belongs to no client.
+        // A bit flip can produce an address that no client uses.
         (10, 1) if d > 0 => match usize::from(c) * 250 + usize::from(d) - 1 {
             number if number < clients => Party::Client(number),
             _ => Party::Raw,
@@ -92,7 +90,7 @@ pub(crate) fn party(address: Address, hosts: u16, clients: usize) -> Party {
     }
 }
 
-/// Returns the last four bytes of an IP address. They tell the parties of a world apart.
+/// The IPv4 part of an address, which is enough to identify a party.
 pub(crate) fn octets(address: Address) -> [u8; 4] {
     (address.ipv6().to_bits() as u32).to_be_bytes()
 }

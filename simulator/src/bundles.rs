@@ -1,78 +1,69 @@
-//! Splits bundles (requests or replies that carry several operations), so that the checkers judge
-//! each operation as if it had been sent alone (docs/internals/protocol/bundles.md).
+//! Splits bundles, so that the checkers can treat each operation as if it had been sent on its own.
+//!
+//! See docs/internals/protocol/bundles.md.
 
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, Header, Items, MessageType, Packet, Session};
 
-/// Returns the header and the payload that each operation in a packet would have if it were sent
-/// alone.
+/// Yields the header and payload that each operation in `packet` would have if sent unbatched.
 ///
-/// A packet that is not a valid bundle counts as one operation. A malformed packet yields nothing.
+/// Anything but a valid bundle counts as a single operation. A malformed packet yields nothing.
 pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     let parsed = Packet::new_checked(packet)
         .and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
     parsed.into_iter().flat_map(|(header, payload)| {
         let items = Items::of_packet(&header, payload);
-        let whole = items.is_none().then_some((header, payload));
-        whole
-            .into_iter()
-            .chain(items.into_iter().flatten().map(move |item| {
-                let session = header.extensions.session.map(|of| Session {
-                    seq: of.seq + u64::from(item.offset),
-                    ..of
-                });
-                let extensions = Extensions {
-                    session,
-                    status: item.status,
-                    bundle: None,
-                    ..header.extensions
-                };
-                (
-                    Header {
-                        rid: item.rid,
-                        extensions,
-                        ..header
-                    },
-                    &payload[item.body],
-                )
-            }))
+        let unbundled = match items {
+            Some(_) => None,
+            None => Some((header, payload)),
+        };
+
+        let bundled = items.into_iter().flatten().map(move |item| {
+            let session = header.extensions.session.map(|first| Session {
+                seq: first.seq + u64::from(item.offset),
+                ..first
+            });
+            let extensions = Extensions {
+                session,
+                status: item.status,
+                bundle: None,
+                ..header.extensions
+            };
+            let header = Header {
+                rid: item.rid,
+                extensions,
+                ..header
+            };
+            (header, &payload[item.body])
+        });
+        unbundled.into_iter().chain(bundled)
     })
 }
 
-/// Splits a bundle into one packet for each of its operations. Returns any other packet unchanged.
+/// Splits a bundle into one packet per operation. Other packets are returned unchanged.
 pub fn packets(packet: Bytes) -> Vec<Bytes> {
     if header(&packet).is_none_or(|header| header.extensions.bundle.is_none()) {
         return vec![packet];
     }
-    let mut all = Vec::new();
-    for (
-        Header {
-            kind,
-            policy,
-            rid,
-            extensions,
-            ..
-        },
-        body,
-    ) in operations(&packet)
-    {
+
+    let mut packets = Vec::new();
+    for (header, body) in operations(&packet) {
         let head = MessageHead {
-            kind,
-            policy,
-            rid,
-            extensions,
+            kind: header.kind,
+            policy: header.policy,
+            rid: header.rid,
+            extensions: header.extensions,
         };
-        write_packets(&head, body, usize::from(u16::MAX), &mut |alone| {
-            all.push(alone)
+        write_packets(&head, body, usize::from(u16::MAX), &mut |single| {
+            packets.push(single)
         })
-        .expect("it had one packet");
+        .expect("an operation from a bundle fits in one packet");
     }
-    all
+    packets
 }
 
-/// Returns whether a packet that an applier has flushed is a response to a client, and not a
-/// FEEDBACK message.
+/// Whether a packet flushed by an applier is a response rather than a FEEDBACK message.
 pub(crate) fn has_replies(packet: &[u8]) -> bool {
     header(packet).is_some_and(|header| header.kind == MessageType::Response)
 }
@@ -119,6 +110,7 @@ mod tests {
             })
             .unwrap();
         }
+
         shared.flush(&mut |_, packet| together.push(packet));
         assert_eq!((together.len(), packets(together[0].clone())), (1, alone));
     }

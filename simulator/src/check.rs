@@ -1,7 +1,7 @@
-//! Tests of your own service in simulated clusters.
+//! Tests your own service in simulated clusters.
 //!
-//! [`check`] runs the service on whole clusters in virtual time, with all faults and checkers of
-//! this crate. A few lines make a test:
+//! [`check`] runs the service on whole clusters in virtual time, with all of this crate's faults
+//! and checkers. A test takes only a few lines:
 //!
 //! ```
 //! # use hovercraft_core::{Class, Context, QueryContext, Service};
@@ -30,35 +30,37 @@
 //!     }
 //! }
 //!
-//! // In a function with #[test]:
-//! simulator::check(Accounts::default).invariant(|accounts| accounts.0.iter().sum::<i64>() == 0).runs(3);
+//! // In a #[test] function:
+//! simulator::check(Accounts::default)
+//!     .invariant(|accounts| accounts.0.iter().sum::<i64>() == 0)
+//!     .runs(3);
 //! ```
 //!
 //! # What is checked
-//! No model of the service is needed. Each run fails if
+//! You don't need a model of the service. A run fails if:
 //!
-//! - two replicas that have executed the same log differ in a reply or in their state;
-//! - a new copy of the service executes the same log differently, also if it begins with a
-//!   snapshot;
-//! - a client receives another reply than the log gives, or one that is out of date;
-//! - the service panics, or an [invariant](Check::invariant) does not hold;
-//! - a key of a table sorts otherwise than its `Ord`, or a failed transaction has changed a field
-//!   that is not undone;
-//! - a [model](Check::model), if there is one, does not explain the history of the clients;
-//! - the cluster itself breaks one of its [rules](crate::checkers), or does not recover after the
-//!   faults.
+//! - two replicas that executed the same log differ in a reply or in their state;
+//! - a fresh instance of the service executes the same log differently, whether it starts from
+//!   scratch or from a snapshot;
+//! - a client receives a stale reply, or one that doesn't match the log;
+//! - the service panics, or an [invariant](Check::invariant) is violated;
+//! - a table key's encoding sorts differently from its `Ord`, or a failed transaction changed a
+//!   field that isn't rolled back;
+//! - the clients' history isn't consistent with the [model](Check::model), if you supply one;
+//! - the cluster itself breaks one of its [rules](crate::checkers), or doesn't recover once the
+//!   faults stop.
 //!
 //! # Long timers
-//! Some runs let hours or days pass during the faults, and runs end by firing the timers that are
-//! still pending. So leases and timers need no shorter durations for a test.
+//! Some runs skip hours or days while faults are being injected, and runs finish by firing any
+//! pending timers, so there's no need to shorten leases and timers for a test.
 //!
 //! # Upgrades
 //! [`Check::upgrade_from`] tests a rolling upgrade from the previous version of the service.
 //!
-//! # Services that are not deterministic
-//! The order of a `HashMap` differs in every copy of a service. So a run that fails because of it
-//! may succeed when it is repeated with the same seed. The simulator repeats each run several times
-//! while it looks for a smaller one, and reports the log that shows the difference.
+//! # Nondeterministic services
+//! Each instance of a `HashMap` iterates in a different order, so a run that fails for that reason
+//! may pass when repeated with the same seed. The simulator therefore tries each run several times
+//! while shrinking, and reports the log that exposes the difference.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -87,10 +89,10 @@ use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::{Generator, Invariant, Plan};
 use crate::swarm::{Options, Schemas, Verdict};
 
-/// Tests a service in simulated clusters. `new` creates its initial state, which must be the same
-/// on every node.
+/// Tests a service in simulated clusters.
 ///
-/// See the [module documentation](self).
+/// `new` creates the initial state, which must be the same on every node. See the [module
+/// documentation](self) for an example.
 pub fn check<S, Kind>(new: impl Fn() -> S + Send + Sync + 'static) -> Check<S, Kind>
 where
     S: Subject<Kind>,
@@ -102,8 +104,8 @@ where
     }
 }
 
-/// A test of a service in simulated clusters, see [`check`].
-#[must_use = "a check does nothing before `runs`"]
+/// A simulation test for a service, created by [`check`].
+#[must_use = "a check does nothing until you call `runs`"]
 pub struct Check<S: Subject<Kind>, Kind> {
     plan: Plan,
     seed: u64,
@@ -111,34 +113,35 @@ pub struct Check<S: Subject<Kind>, Kind> {
 }
 
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Sets the requests of the clients. `draw` gets random numbers and the client that will send
-    /// the request.
+    /// Sets how clients generate requests.
     ///
-    /// It must use no other random numbers, so that a run can be repeated. Without this method,
-    /// clients send random values of the request type. These are small numbers and short texts.
+    /// `generate` receives a random number generator and the client that will send the request. To
+    /// keep runs reproducible, it must not use any other source of randomness. By default, clients
+    /// send random values of the request type, built from small numbers and short strings.
     pub fn requests(
         self,
-        draw: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
+        generate: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
     ) -> Self {
-        self.encoded_requests(move |rng, client| S::encode(draw(rng, client)))
+        self.encoded_requests(move |rng, client| S::encode(generate(rng, client)))
     }
 
-    /// Sets the requests of the clients in their encoded form. See [`requests`](Self::requests).
+    /// Like [`requests`](Self::requests), but for requests that are already encoded.
     pub fn encoded_requests(
         mut self,
-        draw: impl Fn(&mut SmallRng, &SimulatedClient) -> Bytes + Send + Sync + 'static,
+        generate: impl Fn(&mut SmallRng, &SimulatedClient) -> Bytes + Send + Sync + 'static,
     ) -> Self {
-        let draw = Arc::new(draw);
+        let generate = Arc::new(generate);
         self.plan.new.clients = Some(Arc::new(move |_, _| {
-            let draw = draw.clone();
-            Box::new(move |rng, client| draw(rng, client))
+            let generate = generate.clone();
+            Box::new(move |rng, client| generate(rng, client))
         }));
         self.plan.has_oversized = true;
         self
     }
 
-    /// Sets the requests of clients that remember something, such as the orders that they have
-    /// placed. `new` gets the number of a client, and returns the function that draws its requests.
+    /// Sets up stateful clients, such as ones that remember the orders they have placed.
+    ///
+    /// `new` receives a client's number and returns its request generator.
     pub fn clients(
         self,
         new: impl Fn(usize) -> Box<dyn FnMut(&mut SmallRng, &SimulatedClient) -> S::Request>
@@ -147,16 +150,15 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         + 'static,
     ) -> Self {
         let mut check = self.generators(move |_, number| {
-            let mut draw = new(number);
-            Box::new(move |rng, client| S::encode(draw(rng, client)))
+            let mut generate = new(number);
+            Box::new(move |rng, client| S::encode(generate(rng, client)))
         });
         check.plan.has_oversized = true;
         check
     }
 
-    /// Sets the function that creates each client's generator of encoded requests, from the options
-    /// of the run and the client's number. These generators must produce the oversized requests
-    /// themselves.
+    /// Sets a factory for each client's generator of encoded requests, given the run's options and
+    /// the client's number. The generators must produce oversized requests themselves.
     #[doc(hidden)]
     pub fn generators(
         mut self,
@@ -167,45 +169,46 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Sets the function that builds the probe requests, which are sent after all faults have
-    /// ended. By default, probes are generated like all other requests.
+    /// Overrides the probe requests sent once the faults stop, which by default are generated like
+    /// any other request.
     #[doc(hidden)]
     pub fn probes(mut self, probe: fn(Class) -> Bytes) -> Self {
         self.plan.probe = Some(probe);
         self
     }
 
-    /// Adds a condition that must hold after every write, timer and session callback. A panic
-    /// counts as a violation too, so the function may contain assertions.
+    /// Adds a condition that must hold after every write, timer and session callback.
     ///
-    /// During an upgrade it is tested on nodes with the new program. With a migration, it is tested
-    /// only after the version has changed: until then these nodes hold the state of the previous
-    /// service.
+    /// A panic also counts as a violation, so `holds` may use assertions.
+    ///
+    /// During an upgrade, the condition is checked on nodes running the new build. If there is a
+    /// migration, checking starts only once the active version changes, because until then those
+    /// nodes hold the old service's state.
     #[track_caller]
     pub fn invariant(mut self, holds: impl Fn(&S) -> bool + Send + Sync + 'static) -> Self {
-        let place = Location::caller();
+        let caller = Location::caller();
         self.plan.new.invariants.push(Invariant {
-            name: format!("the invariant at {}:{}", place.file(), place.line()),
+            name: format!("the invariant at {}:{}", caller.file(), caller.line()),
             holds: Arc::new(move |machine| S::of(machine.downcast()).is_none_or(&holds)),
         });
         self
     }
 
-    /// Tests a rolling upgrade from the program that `old` creates.
+    /// Tests a rolling upgrade from the version of the service that `old` creates.
     ///
-    /// Each run begins with the old program. While all faults happen, the nodes get the new program
-    /// in random order or all at once, and some go back. In the end the new version must be in
-    /// force. About half of the clients are old ones, and send random values of the old request
-    /// type. Old clients of a `StateMachine` draw their requests like the new ones.
+    /// Each run starts on the old build. While faults are being injected, nodes are upgraded in
+    /// random order or all at once, and some are rolled back. By the end, the new version must be
+    /// active. About half the clients are old and send random values of the old request type; for a
+    /// `StateMachine`, they use the same generator as the new clients.
     ///
-    /// Until the version changes, both programs must classify requests alike, give the same replies
-    /// and messages, and read each other's snapshots. If `VERSION` was not raised, that holds for
-    /// ever. A [model](Self::model) must describe both versions. It is ignored if a migration
-    /// changes the types of requests or replies incompatibly.
+    /// Until the active version changes, both builds must classify requests the same way, produce
+    /// the same replies and events, and read each other's snapshots. If `VERSION` wasn't raised,
+    /// this applies forever. A [model](Self::model) must describe both versions, and is ignored if
+    /// a migration changes the request or reply types incompatibly.
     ///
     /// # Panics
-    /// If the new program would refuse to start in a cluster of the old one. The message shows the
-    /// difference between their types.
+    /// If the new build would refuse to start in a cluster running the old one. The message shows
+    /// how their types differ.
     #[track_caller]
     pub fn upgrade_from<Old, OldKind>(self, old: impl Fn() -> Old + Send + Sync + 'static) -> Self
     where
@@ -214,11 +217,11 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self.upgrade_from_check(check(old))
     }
 
-    /// Does the same as [`upgrade_from`](Self::upgrade_from), with the requests and invariants that
-    /// `old` has for the old program. Its models and its seed are ignored.
+    /// Like [`upgrade_from`](Self::upgrade_from), but uses the requests and invariants of `old` for
+    /// the old build. Its models and seed are ignored.
     ///
     /// # Panics
-    /// Like `upgrade_from`.
+    /// In the same cases as `upgrade_from`.
     #[track_caller]
     pub fn upgrade_from_check<Old: Subject<OldKind>, OldKind>(
         mut self,
@@ -226,14 +229,16 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     ) -> Self {
         let old = old.plan.new;
         if let Err(incompatibility) = self.plan.new.versions().check(old.versions().own()) {
-            panic!("the new program cannot take over from the old one: {incompatibility}");
+            panic!("the new build is incompatible with the old one: {incompatibility}");
         }
         self.plan.old = Some(old);
         self
     }
 
-    /// Compares the replies with a model: an independent, simple description of the same service.
-    /// Some order of the operations must explain all replies (linearizability).
+    /// Checks that the replies are linearizable with respect to a model.
+    ///
+    /// A model is a simple, independent description of the service. Some ordering of the operations
+    /// on it must explain every reply.
     pub fn model<M>(self) -> Self
     where
         M: Model<Op = S::Request, Ret = S::Reply> + 'static,
@@ -241,11 +246,11 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self.model_by_part::<M, ()>(|request| Some(((), request)), Some)
     }
 
-    /// Compares the replies with a model of a part of the service, such as one account. Histories
-    /// of parts are much easier to check than that of the whole.
+    /// Like [`model`](Self::model), but for independent parts of the service, such as accounts.
     ///
-    /// `split` returns the part to which a request belongs, and the operation on it. The model does
-    /// not know requests for which it returns `None`. `reply` converts a reply.
+    /// Checking each part's history is much cheaper than checking the whole. `split` maps a request
+    /// to its part and the operation on that part, or to `None` to hide the request from the model.
+    /// `reply` converts a reply to the model's type.
     pub fn model_by_part<M, Part>(
         mut self,
         split: impl Fn(S::Request) -> Option<(Part, M::Op)> + Send + Sync + 'static,
@@ -255,58 +260,58 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         M: Model + 'static,
         Part: Ord + fmt::Debug + 'static,
     {
-        let read = move |operation: &Operation| split(S::request(&operation.request)?);
-        let answer = move |bytes: &Bytes| reply(S::reply(bytes)?);
+        let split = move |operation: &Operation| split(S::request(&operation.request)?);
+        let convert = move |bytes: &Bytes| reply(S::reply(bytes)?);
         self.plan.has_sessionless_writes = false;
         self.plan
             .models
             .push(Arc::new(move |operations, indices, budget| {
-                compare::<M, Part>(operations, indices, budget, &read, &answer)
+                compare::<M, Part>(operations, indices, budget, &split, &convert)
             }));
         self
     }
 
-    /// Lets clients without sessions send writes even if the test has a model. The model must
-    /// ignore these writes, because they may take effect more than once.
+    /// Allows sessionless writes even with a model, which must ignore them because they may take
+    /// effect more than once.
     #[doc(hidden)]
     pub fn sessionless_writes(mut self) -> Self {
         self.plan.has_sessionless_writes = true;
         self
     }
 
-    /// Sets a custom check of the executed calls. `audit` returns a description of the first
-    /// mistake, or `None`.
+    /// Sets a custom check of the executed calls, which describes the first error it finds.
     #[doc(hidden)]
     pub fn audit(mut self, audit: fn(&Executed) -> Option<String>) -> Self {
         self.plan.audit = audit;
         self
     }
 
-    /// Makes each run whose options have these `schemas` test the service of `other` instead.
+    /// Tests `other` instead in runs whose options select `schemas`.
     #[doc(hidden)]
     pub fn or_typed(mut self, schemas: Schemas, other: Simulation) -> Self {
         self.plan.typed.push((schemas, other.plan()));
         self
     }
 
-    /// Declares that equal seeds always give equal runs, so that one run suffices to reproduce a
-    /// failure.
+    /// Declares that a seed always produces the same run, so one attempt reproduces a failure.
     #[doc(hidden)]
     pub fn deterministic(mut self) -> Self {
         self.plan.is_deterministic = true;
         self
     }
 
-    /// Sets functions that describe requests and replies in a few words. A [`Service`] needs none.
+    /// Sets functions that briefly describe requests and replies. Not needed for a [`Service`].
     ///
     /// [`Service`]: hovercraft_core::Service
     pub fn describe(mut self, request: fn(&[u8]) -> String, reply: fn(&[u8]) -> String) -> Self {
-        (self.plan.new.texts.request, self.plan.new.texts.reply) = (request, reply);
+        self.plan.new.texts.request = request;
+        self.plan.new.texts.reply = reply;
         self
     }
 
-    /// Sets the seed from which the seeds of all runs derive [default: 1]. The same seed always
-    /// gives the same clusters, faults and requests.
+    /// Sets the seed from which each run's seed is derived. Defaults to 1.
+    ///
+    /// The same seed always produces the same clusters, faults and requests.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
@@ -315,21 +320,21 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 #[cfg(feature = "shell")]
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes `count` simulated runs on all processors, and prints the request variants and
-    /// callbacks that never ran. A variant, or a timer that was set but never fired, is reported
-    /// even if the test harness captures the output.
+    /// Executes `count` simulated runs on all CPUs.
+    ///
+    /// Afterwards, prints any request variants and callbacks that never ran. Unused variants, and
+    /// timers that were set but never fired, are reported even if the test harness captures output.
     ///
     /// # Panics
-    /// If a run fails. The message contains the reason, the executed log, the command that repeats
-    /// the run, and the path of a page with a diagram. They describe the smallest run with the same
-    /// failure that was found within a minute.
+    /// If a run fails. The failure is shrunk for up to a minute, and the message gives the reason,
+    /// the executed log, a command to replay the run, and the path of an HTML diagram.
     #[track_caller]
     pub fn runs(self, count: u64) {
         crate::shell::assert_clean(&Simulation::from(&self), self.seed, count);
     }
 
-    /// Executes `count` simulated runs on all processors, and returns the first failure. Shrinking
-    /// the failed run takes up to a minute.
+    /// Executes `count` simulated runs on all CPUs and returns the first failure, after shrinking
+    /// it for up to a minute.
     #[must_use = "use `runs` to panic if a run fails"]
     pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
         crate::shell::find(&Simulation::from(self), self.seed, count)
@@ -356,46 +361,74 @@ impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
     }
 }
 
-/// Splits the history into the parts of the service that `read` returns, and checks each part for
-/// linearizability against the model `M`.
+/// The operations on one part of a service.
+struct PartHistory<M: Model> {
+    history: History<M::Op, M::Ret>,
+    log_order: Vec<Logged>,
+}
+
+/// An operation whose position in the log is known.
+struct Logged {
+    index: u64,
+    is_read: bool,
+    ticket: history::Ticket,
+}
+
+/// Partitions the history with `split`, and checks that each part is linearizable under `M`.
 fn compare<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],
     indices: &[Option<u64>],
     budget: u64,
-    read: &impl Fn(&Operation) -> Option<(Part, M::Op)>,
-    answer: &impl Fn(&Bytes) -> Option<M::Ret>,
+    split: &impl Fn(&Operation) -> Option<(Part, M::Op)>,
+    convert: &impl Fn(&Bytes) -> Option<M::Ret>,
 ) -> Verdict {
-    let mut parts = BTreeMap::<Part, (History<M::Op, M::Ret>, Vec<_>)>::new();
-    for (operation, index) in operations
-        .iter()
-        .zip(indices)
-        .filter(|(operation, _)| !operation.is_refused())
-    {
-        let Some((part, op)) = read(operation) else {
+    let mut parts = BTreeMap::<Part, PartHistory<M>>::new();
+    for (operation, index) in operations.iter().zip(indices) {
+        if operation.is_refused() {
+            continue;
+        }
+        let Some((part, op)) = split(operation) else {
             continue;
         };
-        let (history, order) = parts.entry(part).or_default();
+
+        let PartHistory { history, log_order } = parts.entry(part).or_insert_with(|| PartHistory {
+            history: History::default(),
+            log_order: Vec::new(),
+        });
         let ticket = history.call(operation.client as u64, operation.call, op);
         match &operation.end {
-            Some((at, Outcome::Ok(reply))) => match answer(reply) {
+            Some((at, Outcome::Ok(reply))) => match convert(reply) {
                 Some(reply) => history.ret(ticket, *at, reply),
                 None => history.executed(ticket, *at),
             },
             Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => {
                 history.executed(ticket, *at)
             }
-            // The outcome is unknown. Also if the session has expired, an earlier copy may have
-            // been executed before.
+            // Unknown outcome. Even if the session expired, an earlier copy may have executed.
             _ => {}
         }
-        // A read sees the write at its own index.
-        order.extend(index.map(|index| (index, operation.is_read, ticket)));
+
+        if let Some(index) = *index {
+            log_order.push(Logged {
+                index,
+                is_read: operation.is_read,
+                ticket,
+            });
+        }
     }
     let mut undecided = Verdict::Clean;
-    for (part, (history, mut order)) in parts {
-        // Reads at the same index must stay in the order of their calls.
-        order.sort_by_key(|(index, is_read, _)| (*index, *is_read));
-        let order: Vec<_> = order.into_iter().map(|(.., ticket)| ticket).collect();
+    for (
+        part,
+        PartHistory {
+            history,
+            mut log_order,
+        },
+    ) in parts
+    {
+        // A read sees the write at its own index. The sort must be stable, so that reads at the
+        // same index stay in call order.
+        log_order.sort_by_key(|logged| (logged.index, logged.is_read));
+        let order: Vec<_> = log_order.into_iter().map(|logged| logged.ticket).collect();
         let verdict = linearizability::check_in_order::<M>(&history, &order, budget).verdict;
         match verdict {
             Linearizability::Linearizable => {}
@@ -420,7 +453,7 @@ mod tests {
     use super::*;
     use crate::swarm::service::age::Age;
 
-    /// A list of bytes. A request appends its bytes, and an empty one reads the list.
+    /// A byte list. A request appends its bytes, or reads the list if it's empty.
     struct List;
 
     impl Model for List {
@@ -440,7 +473,7 @@ mod tests {
         }
     }
 
-    /// Returns an operation that is called at the time `call`, and ends 1 ns later.
+    /// An operation invoked at `call` that completes 1 ns later.
     fn operation(client: usize, call: u64, request: &[u8], outcome: Outcome) -> Operation {
         Operation {
             client,
@@ -457,7 +490,7 @@ mod tests {
 
     #[test]
     fn reads_without_an_index_do_not_spoil_the_proof_by_log_order() {
-        // The log has six concurrent appends in the reverse order of their calls.
+        // The log orders six concurrent appends in reverse.
         let mut operations = vec![operation(0, 0, b"", Outcome::Ok(Bytes::new()))];
         let mut indices = vec![Some(0)];
         for number in 1..=6 {
@@ -477,7 +510,7 @@ mod tests {
         ));
         indices.push(Some(6));
 
-        // The reply to a sessionless read names no index.
+        // Replies to sessionless reads carry no index.
         operations.push(operation(
             0,
             30,

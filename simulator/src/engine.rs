@@ -1,13 +1,11 @@
-//! An [`Engine`] for tables on a simulated disk. It meets the same crashes and faults as the
-//! journal.
+//! A table [`Engine`] on a simulated disk, exposed to the same crashes and faults as the WAL.
 //!
-//! Like a copy-on-write tree, it appends and syncs the changes of a commit, and then syncs a header
-//! that names them. The header has the length and the checksum of all changes. It lies within one
-//! sector, so it is never torn.
+//! Like a copy-on-write tree, a commit appends and syncs its changes before updating a header with
+//! the length and checksum of all changes. The header fits in one sector, so it can't be torn.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::file_system::{Access, File, Files};
@@ -19,17 +17,16 @@ use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
-/// Marker that is encoded in place of a length. As the length of a value it means a deleted key. As
-/// the length of a key it means that the value lists all tables.
+/// Sentinel length. For a value it marks a deleted key; for a key it means that the value lists the
+/// tables to retain.
 const NONE: u32 = u32::MAX;
 
-/// A switch that makes the next lookup or scrub in a table engine on one disk fail, as a bad sector
-/// does. Scans never fail, because checkers read whole tables.
+/// Fails the next lookup or scrub on one disk, like a bad sector. Scans never fail, because the
+/// checkers read whole tables.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadFault(Arc<AtomicBool>);
 
 impl ReadFault {
-    /// Sets whether the next lookup or scrub fails.
     pub(crate) fn set(&self, fails: bool) {
         self.0.store(fails, Ordering::Relaxed);
     }
@@ -43,33 +40,89 @@ impl ReadFault {
     }
 }
 
-/// Returns the files of simulated engines in a directory.
 pub(crate) fn table_files(
     files: &Files,
     directory: &Path,
     fault: &ReadFault,
 ) -> Box<dyn EngineFiles> {
-    let own = Arc::clone(files);
+    let engine_files = Arc::clone(files);
     let fault = fault.clone();
     TableFiles::new(files, directory, move |path| {
-        Ok(Arc::new(SimulatedEngine::open(&own, path, &fault)?))
+        Ok(Arc::new(SimulatedEngine::open(
+            &engine_files,
+            path,
+            &fault,
+        )?))
     })
 }
 
 #[derive(Debug)]
 struct SimulatedEngine {
-    /// The file, with the length and the checksum of its changes.
-    file: Mutex<(Box<dyn File>, u64, u32)>,
+    log: Mutex<ChangeLog>,
     contents: Mutex<Arc<Contents>>,
-    /// The file system and the path of the file.
-    place: (Files, PathBuf),
+    files: Files,
+    path: PathBuf,
+}
+
+#[derive(Debug)]
+struct ChangeLog {
+    file: Box<dyn File>,
+    header: LogHeader,
+}
+
+/// The length and checksum of the committed changes.
+#[derive(Clone, Copy, Debug)]
+struct LogHeader {
+    len: u64,
+    checksum: u32,
+}
+
+impl LogHeader {
+    fn encode(self) -> [u8; HEADER_LEN] {
+        let mut bytes = [0; HEADER_LEN];
+        bytes[..8].copy_from_slice(&self.len.to_be_bytes());
+        bytes[8..].copy_from_slice(&u64::from(self.checksum).to_be_bytes());
+        bytes
+    }
 }
 
 #[derive(Clone, Debug)]
 struct Contents {
-    pairs: MemoryVersion,
+    rows: MemoryVersion,
     has_checkpoint: bool,
     fault: ReadFault,
+}
+
+impl Contents {
+    /// Rebuilds the tables from their encoded changes.
+    fn replay(mut changes: Bytes, fault: &ReadFault) -> Result<Self, StorageError> {
+        let mut rows = MemoryVersion::default();
+        let mut has_checkpoint = false;
+        while changes.has_remaining() {
+            let table = changes.get_u64();
+            let key = decode_part(&mut changes);
+            let value = decode_part(&mut changes);
+            if let Some(key) = key {
+                rows.write(table, &mut std::iter::once((key.into(), value)))?;
+                continue;
+            }
+
+            let ids = value.unwrap_or_default();
+            let tables = ids.chunks(size_of::<TableId>()).map(|mut id| TableSize {
+                id: id.get_u64(),
+                len: 0,
+                bytes: 0,
+            });
+            rows.retain(&Vec::from_iter(tables));
+            has_checkpoint = true;
+        }
+
+        Ok(Self {
+            rows,
+            has_checkpoint,
+            fault: fault.clone(),
+        })
+    }
 }
 
 impl SimulatedEngine {
@@ -83,70 +136,62 @@ impl SimulatedEngine {
         };
         let (file, mut bytes) = read().map_err(io_error)?;
         bytes.resize(bytes.len().max(HEADER_LEN), 0);
-        let mut rest = Bytes::from(bytes);
-        let len = rest.get_u64();
-        let sum = rest.get_u64();
-        rest.truncate(len as usize);
-        if rest.len() as u64 != len || u64::from(crc32fast::hash(&rest)) != sum {
+
+        let mut changes = Bytes::from(bytes);
+        let len = changes.get_u64();
+        let checksum = changes.get_u64();
+        changes.truncate(len as usize);
+        if changes.len() as u64 != len || u64::from(crc32fast::hash(&changes)) != checksum {
             return Err(StorageError::Damaged(format!(
                 "{} does not match its checksum",
                 path.display()
             )));
         }
-        let mut pairs = MemoryVersion::default();
-        let mut has_checkpoint = false;
-        while rest.has_remaining() {
-            let table = rest.get_u64();
-            let mut part = || {
-                Some(rest.get_u32())
-                    .filter(|len| *len != NONE)
-                    .map(|len| rest.split_to(len as usize))
-            };
-            match (part(), part()) {
-                (Some(key), value) => {
-                    pairs.write(table, &mut std::iter::once((key.into(), value)))?
-                }
-                (None, ids) => {
-                    has_checkpoint = true;
-                    let size = |mut id: &[u8]| TableSize {
-                        id: id.get_u64(),
-                        len: 0,
-                        bytes: 0,
-                    };
-                    pairs.retain(&Vec::from_iter(
-                        ids.unwrap_or_default()
-                            .chunks(size_of::<TableId>())
-                            .map(size),
-                    ));
-                }
-            }
-        }
-        let contents = Mutex::new(Arc::new(Contents {
-            pairs,
-            has_checkpoint,
-            fault: fault.clone(),
-        }));
+
+        let contents = Contents::replay(changes, fault)?;
+        let header = LogHeader {
+            len,
+            checksum: checksum as u32,
+        };
         Ok(Self {
-            file: Mutex::new((file, len, sum as u32)),
-            contents,
-            place: (Arc::clone(files), path.to_owned()),
+            log: Mutex::new(ChangeLog { file, header }),
+            contents: Mutex::new(Arc::new(contents)),
+            files: Arc::clone(files),
+            path: path.to_owned(),
         })
+    }
+
+    fn log(&self) -> MutexGuard<'_, ChangeLog> {
+        self.log.lock().expect("the lock is not poisoned")
+    }
+
+    fn contents(&self) -> MutexGuard<'_, Arc<Contents>> {
+        self.contents.lock().expect("the lock is not poisoned")
+    }
+
+    fn check_checkpoint_space(&self, bytes: u64) -> Result<(), StorageError> {
+        // Half of the floor is held back to model the working space of a merge.
+        if let Some(space) = self.files.space(&self.path)
+            && space.available < space.floor() / 2 + bytes
+        {
+            return Err(StorageError::Full(
+                "there is no space for the tables".into(),
+            ));
+        }
+        Ok(())
     }
 }
 
 impl Engine for SimulatedEngine {
     fn version(&self) -> Arc<dyn Version> {
-        self.contents
-            .lock()
-            .expect("no panic holds the lock")
-            .clone()
+        self.contents().clone()
     }
 
     fn commit(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let contents = Contents::clone(&self.contents.lock().expect("no panic holds the lock"));
+        let contents = Contents::clone(&self.contents());
         let had_checkpoint = contents.has_checkpoint;
         let mut batch = Changes {
             contents,
@@ -154,71 +199,60 @@ impl Engine for SimulatedEngine {
             last: None,
         };
         write(&mut batch)?;
-        let (file, len, sum) = &mut *self.file.lock().expect("no panic holds the lock");
-        let (files, path) = &self.place;
+
+        let ChangeLog { file, header } = &mut *self.log();
         let bytes = batch.encoded.len() as u64;
-        let is_checkpoint = had_checkpoint || batch.contents.has_checkpoint && *len == 0;
-        if !is_checkpoint {
-            check_growth(files, path, HEADER_LEN as u64 + bytes)?;
-        } else if files
-            .space(path)
-            .is_some_and(|space| space.available < space.floor() / 2 + bytes)
-        {
-            // The other half of the floor stands for the working space of a merge.
-            return Err(StorageError::Full(
-                "there is no space for the tables".into(),
-            ));
+        let is_checkpoint = had_checkpoint || (batch.contents.has_checkpoint && header.len == 0);
+        if is_checkpoint {
+            self.check_checkpoint_space(bytes)?;
+        } else {
+            check_growth(&self.files, &self.path, HEADER_LEN as u64 + bytes)?;
         }
-        let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
+
+        let mut hasher = crc32fast::Hasher::new_with_initial(header.checksum);
         hasher.update(&batch.encoded);
-        let next = (*len + batch.encoded.len() as u64, hasher.finalize());
+        let next = LogHeader {
+            len: header.len + bytes,
+            checksum: hasher.finalize(),
+        };
         let append = || {
-            file.write_all_at(&batch.encoded, HEADER_LEN as u64 + *len)?;
+            file.write_all_at(&batch.encoded, HEADER_LEN as u64 + header.len)?;
             file.sync_data()?;
-            file.write_all_at(
-                [next.0, next.1.into()].map(u64::to_be_bytes).as_flattened(),
-                0,
-            )
+            file.write_all_at(&next.encode(), 0)
         };
         append().map_err(io_error)?;
-        // The header is visible by now, so the commit must not be repeated.
+
+        // The new header is already visible, so the caller must not retry the commit.
         file.sync_data()
             .map_err(|error| StorageError::Io(error.to_string().into()))?;
-        (*len, *sum) = next;
-        *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
+        *header = next;
+        *self.contents() = Arc::new(batch.contents);
         Ok(())
     }
 
     fn is_unfinished_import(&self) -> bool {
-        let (_, len, _) = *self.file.lock().expect("no panic holds the lock");
-        len > 0
-            && !self
-                .contents
-                .lock()
-                .expect("no panic holds the lock")
-                .has_checkpoint
+        let len = self.log().header.len;
+        len > 0 && !self.contents().has_checkpoint
     }
 
     fn scrub(&self) -> Result<bool, StorageError> {
-        self.contents
-            .lock()
-            .expect("no panic holds the lock")
-            .fault
-            .check()?;
-        let (file, len, sum) = &*self.file.lock().expect("no panic holds the lock");
-        let mut bytes = vec![0; HEADER_LEN + *len as usize];
+        self.contents().fault.check()?;
+
+        let ChangeLog { file, header } = &*self.log();
+        let mut bytes = vec![0; HEADER_LEN + header.len as usize];
         file.bypass_cache(0..bytes.len() as u64);
         file.read_exact_at(&mut bytes, 0).map_err(io_error)?;
-        let (header, changes) = bytes.split_at(HEADER_LEN);
-        let is_intact = header == [*len, (*sum).into()].map(u64::to_be_bytes).as_flattened()
-            && crc32fast::hash(changes) == *sum;
-        is_intact
-            .then_some(true)
-            .ok_or_else(|| StorageError::Damaged("it does not match its checksum".to_owned()))
+
+        let (stored_header, changes) = bytes.split_at(HEADER_LEN);
+        if stored_header != header.encode() || crc32fast::hash(changes) != header.checksum {
+            return Err(StorageError::Damaged(
+                "it does not match its checksum".to_owned(),
+            ));
+        }
+        Ok(true)
     }
 
-    /// Always returns true, so that the simulator exercises the services' prefetch code as often as
-    /// possible.
+    /// Always cold, to exercise the services' prefetch code as often as possible.
     fn is_cold(&self) -> bool {
         true
     }
@@ -226,7 +260,8 @@ impl Engine for SimulatedEngine {
 
 impl Version for Contents {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.fault.check().and_then(|()| self.pairs.get(table, key))
+        self.fault.check()?;
+        self.rows.get(table, key)
     }
 
     fn scan(
@@ -235,7 +270,7 @@ impl Version for Contents {
         scan: Scan<'_>,
         each: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.pairs.scan(table, scan, each)
+        self.rows.scan(table, scan, each)
     }
 }
 
@@ -253,6 +288,13 @@ fn encode(to: &mut Vec<u8>, table: TableId, parts: [Option<&[u8]>; 2]) {
     }
 }
 
+fn decode_part(from: &mut Bytes) -> Option<Bytes> {
+    match from.get_u32() {
+        NONE => None,
+        len => Some(from.split_to(len as usize)),
+    }
+}
+
 impl Batch for Changes {
     fn write(
         &mut self,
@@ -260,19 +302,20 @@ impl Batch for Changes {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         let mut changes = changes.inspect(|(key, value)| {
+            let previous = self.last.replace((table, key.clone()));
             assert!(
-                self.last.replace((table, key.clone())) < self.last,
-                "the tables and keys of a commit ascend"
+                previous < self.last,
+                "a commit must write its tables and keys in ascending order"
             );
             encode(&mut self.encoded, table, [Some(key), value.as_deref()]);
         });
-        self.contents.pairs.write(table, &mut changes)
+        self.contents.rows.write(table, &mut changes)
     }
 
     fn retain(&mut self, tables: &[TableSize]) {
         let ids = Vec::from_iter(tables.iter().flat_map(|table| table.id.to_be_bytes()));
         encode(&mut self.encoded, 0, [None, Some(&ids)]);
-        self.contents.pairs.retain(tables);
+        self.contents.rows.retain(tables);
         self.contents.has_checkpoint = true;
     }
 }

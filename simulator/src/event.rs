@@ -1,4 +1,4 @@
-//! Events of a simulated run, as the recording and its HTML page show them.
+//! The events of a simulated run, as shown in the recording and its HTML page.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use r2p2::client::Ticket;
 
 use crate::flight::Party;
 
-/// A fault of a disk.
+/// A way in which a disk can fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFault {
     /// The disk is full.
@@ -19,26 +19,26 @@ pub enum DiskFault {
     Broken,
 }
 
-/// The outcome of a datagram: delivered or lost, and when.
+/// What happened to a datagram, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
-    /// Undecided when the recording ended. This includes datagrams in the socket of a process that
-    /// is paused or that died before it read them.
+    /// Undecided when the recording ended, for example because the receiver was paused or died
+    /// before reading it.
     InFlight,
-    /// The receiver has read the datagram.
+    /// Read by the receiver.
     Delivered(Instant),
-    /// Lost by chance.
+    /// Lost at random.
     Lost(Instant),
     /// Dropped by a rule or a partition.
     Cut(Instant),
-    /// The datagram arrived at an address where no process runs.
+    /// No process was listening at the destination.
     Unheard(Instant),
-    /// The datagram was dropped at a full socket or queue.
+    /// Dropped by a full socket or queue.
     Overflowed(Instant),
 }
 
 impl Fate {
-    /// Time at which the fate was decided, if it was.
+    /// When the fate was decided.
     pub fn at(self) -> Option<Instant> {
         match self {
             Self::InFlight => None,
@@ -50,7 +50,7 @@ impl Fate {
         }
     }
 
-    /// Name of the fate.
+    /// A short name for display.
     pub fn name(self) -> &'static str {
         match self {
             Self::InFlight => "in flight",
@@ -63,18 +63,18 @@ impl Fate {
     }
 }
 
-/// An event of a run.
+/// Something that happened in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// Time of the event.
+    /// When it happened.
     pub at: Instant,
-    /// Kind of the event.
+    /// What happened.
     pub what: EventKind,
 }
 
-/// Kinds of events.
+/// The kind of an [`Event`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // The fields describe a datagram and its number, or name a node.
+#[allow(missing_docs)] // The fields are self-explanatory.
 pub enum EventKind {
     /// A datagram arrives, or is lost.
     Datagram {
@@ -87,10 +87,9 @@ pub enum EventKind {
     },
     /// A node starts.
     Started(u16),
-    /// A step in the startup of a node's process, before the node runs: the node id and a
-    /// description.
+    /// A node's process reaches the described step of its startup.
     Start(u16, &'static str),
-    /// The host of node `id` gets the program `number`, whose service has the version `version`.
+    /// Build `number`, with service version `version`, is installed on host `id`.
     Installed {
         id: u16,
         number: usize,
@@ -98,19 +97,19 @@ pub enum EventKind {
     },
     /// A node is killed.
     Killed(u16),
-    /// A node stops by itself.
+    /// A node exits on its own.
     Stopped(u16),
     /// A node is paused.
     Paused(u16),
     /// A node resumes.
     Resumed(u16),
-    /// A node is told that the process of another node has ended.
-    ToldOfEnd { to: u16, about: u16 },
-    /// An aggregator changes its state.
+    /// A node is notified that a peer's process has exited.
+    ExitNotified { to: u16, about: u16 },
+    /// An aggregator changes state.
     Aggregator(u16, &'static str),
-    /// The gateway or router changes its state.
+    /// The gateway or router changes state.
     Gateway(&'static str),
-    /// A node changes its role or its term.
+    /// A node changes role or term.
     Role {
         id: u16,
         role: Role,
@@ -122,24 +121,23 @@ pub enum EventKind {
     ClockJumped { party: Party, by: Duration },
     /// All clocks jump ahead together.
     Leap { by: Duration },
-    /// A clock is set back, and stands still.
+    /// A clock is set back and stalls.
     ClockStalled { party: Party, by: Duration },
-    /// From now on, datagrams from one party to another are lost. The same holds for `more` other
-    /// pairs.
+    /// Traffic is blocked from one party to another, and for `more` other pairs.
     Blocked { from: Party, to: Party, more: usize },
-    /// All partitions and loss rules end.
+    /// All partitions and loss rules are lifted.
     Healed,
     /// The network's configuration changes.
     NetworkChanged,
     /// A client submits an operation.
     Invoked { client: usize, ticket: Ticket },
-    /// An operation ends.
+    /// An operation completes.
     Ended {
         client: usize,
         ticket: Ticket,
         outcome: &'static str,
     },
-    /// An operator starts the command of this name, perhaps for one node.
+    /// An operator runs a command, optionally for one node.
     Command {
         client: usize,
         name: &'static str,
@@ -147,7 +145,7 @@ pub enum EventKind {
     },
     /// An invariant is violated.
     Violated,
-    /// The disk of the node with this id becomes full or breaks, or (`None`) works again.
+    /// A node's disk fails, or recovers (`None`).
     Disk(u16, Option<DiskFault>),
 }
 
@@ -188,13 +186,13 @@ impl fmt::Display for EventKind {
                 id,
                 number,
                 version,
-            } => write!(f, "n{id} gets program {number} (version {version})"),
+            } => write!(f, "n{id} installs build {number} (version {version})"),
             Self::Killed(id) => write!(f, "n{id} is killed"),
             Self::Stopped(id) => write!(f, "n{id} stops"),
             Self::Paused(id) => write!(f, "n{id} is paused"),
             Self::Resumed(id) => write!(f, "n{id} resumes"),
-            Self::ToldOfEnd { to, about } => {
-                write!(f, "n{to} is told that the process of n{about} has ended")
+            Self::ExitNotified { to, about } => {
+                write!(f, "n{to} learns that n{about} has exited")
             }
             Self::Aggregator(number, what) => write!(f, "a{number} {what}"),
             Self::Gateway(what) => write!(f, "the gateway {what}"),
@@ -228,7 +226,7 @@ impl fmt::Display for EventKind {
             Self::ClockJumped { party, by } => write!(f, "{party}'s clock jumps ahead by {by:?}"),
             Self::Leap { by } => write!(f, "{by:?} pass"),
             Self::ClockStalled { party, by } => {
-                write!(f, "{party}'s clock is set back by {by:?} and stands still")
+                write!(f, "{party}'s clock is set back by {by:?} and stalls")
             }
             Self::Healed => write!(f, "all partitions and loss rules end"),
             Self::NetworkChanged => write!(f, "the network configuration changes"),

@@ -1,4 +1,4 @@
-//! Description of a datagram on its way, for rules that drop selected datagrams.
+//! Datagrams in flight, as seen by the rules that selectively drop them.
 
 use std::fmt;
 
@@ -9,11 +9,11 @@ use r2p2::message::MessageHead;
 use r2p2::server::Via;
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
-/// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
-/// first, then internal messages with their codes (docs/internals/protocol/messages.md). A datagram
-/// that arrives with a flipped bit counts as garbage, whatever it looks like. The kind `protector`
-/// stands for the encryption layer's challenges and proofs, and the packets that it retransmits
-/// after a proof (docs/internals/protocol/keys.md).
+/// Every value of [`Flight::what`], with the codes of internal messages (see
+/// docs/internals/protocol/messages.md).
+///
+/// A datagram with a flipped bit is `garbage`, whatever it looks like. `protector` covers the
+/// encryption layer's challenges and proofs, and the packets it retransmits after a proof.
 pub const KINDS: [(&str, &[u8]); 39] = [
     ("request", &[]),
     ("response", &[]),
@@ -65,14 +65,13 @@ pub enum Party {
     Client(usize),
     /// An aggregator, by number.
     Aggregator(u16),
-    /// The gateway, or the router that takes its place.
+    /// The gateway or router.
     Gateway,
-    /// An address that the test itself uses.
+    /// An address used by the test itself.
     Raw,
 }
 
 impl From<u16> for Party {
-    /// The node with this id.
     fn from(id: u16) -> Self {
         Self::Node(id)
     }
@@ -93,42 +92,38 @@ impl fmt::Display for Party {
 /// A datagram on its way to one receiver.
 #[derive(Clone, Copy, Debug)]
 pub struct Flight<'a> {
-    /// Time at which the datagram was sent.
+    /// When it was sent.
     pub at: Instant,
     /// Sender.
     pub from: Party,
     /// Receiver.
     pub to: Party,
-    /// Whether the datagram was sent by unicast or to a multicast group.
+    /// Unicast or multicast.
     pub via: Via,
-    /// Kind of the datagram: `request`, `response`, `event`, `ack`, `drop`, `feedback`, the name of
-    /// an internal message such as `append`, or another name from `KINDS`. `garbage` if it does not
-    /// parse.
+    /// A name from `KINDS`, such as `request` or `append`, or `garbage` if it doesn't parse.
     pub what: &'static str,
-    /// The plaintext packet, as its sender's core has written it.
+    /// The plaintext packet, as written by the sender's core.
     pub packet: &'a Bytes,
-    /// UDP payload: the packet as it travels, encrypted and authenticated if the run protects
-    /// packets.
+    /// The UDP payload, which is sealed if the run protects packets.
     pub wire: &'a Bytes,
 }
 
 impl Flight<'_> {
-    /// Parses the internal message in the datagram. `None` if there is none, or if it is only a
-    /// fragment of one.
+    /// Parses the datagram as an unfragmented internal message.
     pub fn message(&self) -> Option<Message> {
         message(self.packet).map(|(_, message)| message)
     }
 }
 
-/// Parses the internal message in a datagram. `None` if there is none, or if it is only a fragment
-/// of one.
+/// Parses `datagram` as an unfragmented internal message.
 pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
     let packet = Packet::new_checked(&datagram[..]).ok()?;
     let header = Header::parse(&packet).ok()?;
     let body = datagram.slice_ref(packet.payload());
-    (header.kind == MessageType::RaftMessage && header.first && header.last)
-        .then(|| Message::parse(&body).ok())
-        .flatten()
+    if header.kind != MessageType::RaftMessage || !header.first || !header.last {
+        return None;
+    }
+    Message::parse(&body).ok()
 }
 
 pub(crate) fn describe<'a>(
@@ -151,6 +146,7 @@ pub(crate) fn describe<'a>(
             internal(packet)
         }
     };
+
     Flight {
         at,
         from,
@@ -162,8 +158,7 @@ pub(crate) fn describe<'a>(
     }
 }
 
-/// Name of an internal message's kind, read from the one byte that holds it. Most rules need
-/// nothing else, so the message is not parsed.
+/// Looks up an internal message's kind without parsing it, since most rules need nothing else.
 pub(crate) fn internal(packet: &Bytes) -> &'static str {
     let Ok(view) = Packet::new_checked(&packet[..]) else {
         return "garbage";
@@ -174,6 +169,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
     let Some(code) = view.payload().get(1) else {
         return "fragment";
     };
+
     KINDS
         .iter()
         .find(|(_, codes)| codes.contains(code))
@@ -189,6 +185,6 @@ pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
         rid: 1,
         extensions,
     };
-    // A message that cannot be written has no datagrams.
+    // A message that can't be encoded produces no datagrams.
     head.packets(body, 1472).unwrap_or_default()
 }

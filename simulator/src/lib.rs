@@ -1,8 +1,8 @@
-//! Deterministic simulation of whole clusters, with checkers for their behaviour.
+//! Deterministic simulation of whole clusters.
 //!
-//! [`World`] runs the real cores in virtual time, driven by one seed. The crate [`history`] decides
-//! whether a correct system could have produced what the clients saw.
-//! Nothing here reads a clock or uses randomness that does not come from the seed.
+//! [`World`] runs the real cores in virtual time, and the [`checkers`] watch for invariant
+//! violations. The [`history`] crate decides whether a correct system could have produced what the
+//! clients saw. Nothing here reads a clock, and all randomness derives from one seed.
 
 #![forbid(unsafe_code)]
 
@@ -28,7 +28,7 @@ pub mod swarm;
 pub mod twin;
 pub mod world;
 
-/// Random numbers, for tests that draw requests.
+/// Re-exported for tests that generate requests.
 pub use rand;
 
 pub use check::{Check, Simulation, check};

@@ -1,70 +1,66 @@
-//! Writes the datagrams of a recorded run as a capture file for Wireshark and tcpdump.
+//! Exports a recorded run as a capture file for Wireshark and tcpdump.
 //!
-//! The capture shows the network as the senders see it. It contains every datagram in plaintext, at
-//! the time when it was sent, also those that never arrived. A multicast is one packet to its
-//! group. Copies that the network made are left out, because no process sent them. If the network
-//! flipped a bit on the way to one receiver, the corrupted copy for that receiver is a packet of
-//! its own.
+//! The capture is from the senders' point of view: every datagram appears in plaintext at the time
+//! it was sent, even if it never arrived. A multicast is a single packet to its group, and
+//! duplicates made by the network are omitted. A copy corrupted on the way to one receiver appears
+//! as a separate packet.
 //!
-//! The format is the classic one with nanosecond timestamps and raw IPv4 packets (link type 101).
-//! All checksums are correct. Times are virtual: a run begins at the epoch.
+//! The format is classic pcap with nanosecond timestamps, raw IPv4 packets and valid checksums.
+//! Each run starts at the Unix epoch.
 
 use std::net::Ipv4Addr;
 
-use bytes::Bytes;
+use r2p2::Address;
 use r2p2::server::Via;
-use r2p2::{Address, Instant};
 
 use crate::recording::{Datagram, Recording};
 
-/// Destination address, in a capture, of datagrams to all nodes, whatever their port. The simulated
-/// network has no group addresses.
+/// The destination shown for all multicasts, since the simulated network has no group addresses.
 pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 0, 0, 1);
 
-/// Magic number of files with nanosecond timestamps.
+/// Selects nanosecond timestamps.
 const MAGIC: u32 = 0xa1b2_3c4d;
 const VERSION: [u16; 2] = [2, 4];
-/// Link type of packets that begin with their IP header.
+/// Packets start with their IP header.
 const LINKTYPE_RAW: u32 = 101;
 const SNAPLEN: u32 = 65_535;
 const IP_LEN: usize = 20;
 const UDP_LEN: usize = 8;
 const UDP: u8 = 17;
 
-/// Returns the contents of the capture file.
+/// Encodes the capture file.
 pub fn pcap(recording: &Recording) -> Vec<u8> {
     let mut file = Vec::new();
     file.extend(MAGIC.to_le_bytes());
-    VERSION
-        .iter()
-        .for_each(|part| file.extend(part.to_le_bytes()));
-    // Time zone and accuracy: always 0.
-    [0, 0, SNAPLEN, LINKTYPE_RAW]
-        .iter()
-        .for_each(|word: &u32| file.extend(word.to_le_bytes()));
-    // The multicast written last. Its copies for the other receivers follow directly and are
-    // skipped.
-    let mut last: Option<(Instant, Address, &Bytes)> = None;
-    for (number, datagram) in recording
+    for part in VERSION {
+        file.extend(part.to_le_bytes());
+    }
+    // The time zone and accuracy are always 0.
+    for word in [0, 0, SNAPLEN, LINKTYPE_RAW] {
+        file.extend(word.to_le_bytes());
+    }
+
+    let originals = recording
         .datagrams()
-        .filter(|datagram| datagram.copy_of.is_none())
-        .enumerate()
-    {
-        let is_group = datagram.via == Via::Group && !datagram.corrupted;
-        if is_group {
-            let this = (datagram.sent, datagram.source, &datagram.packet);
-            if last == Some(this) {
+        .filter(|datagram| datagram.copy_of.is_none());
+    let mut last_multicast: Option<&Datagram> = None;
+    for (number, datagram) in originals.enumerate() {
+        let mut destination = datagram.destination;
+        if datagram.via == Via::Group && !datagram.corrupted {
+            // A multicast is recorded once per receiver, consecutively. Keep only the first.
+            if last_multicast.is_some_and(|last| is_same_send(last, datagram)) {
                 continue;
             }
-            last = Some(this);
+            last_multicast = Some(datagram);
+            destination = Address::new(GROUP, destination.port());
         }
-        let destination = match is_group {
-            true => Address::new(GROUP, datagram.destination.port()),
-            false => datagram.destination,
-        };
         write(&mut file, datagram, destination, number as u16);
     }
     file
+}
+
+fn is_same_send(a: &Datagram, b: &Datagram) -> bool {
+    a.sent == b.sent && a.source == b.source && a.packet == b.packet
 }
 
 fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identification: u16) {
@@ -77,9 +73,10 @@ fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identifi
     let seconds = datagram.sent.as_nanos() / 1_000_000_000;
     let nanos = datagram.sent.as_nanos() % 1_000_000_000;
     let len = packet.len() as u32;
-    [seconds as u32, nanos as u32, len, len]
-        .iter()
-        .for_each(|word| file.extend(word.to_le_bytes()));
+
+    for word in [seconds as u32, nanos as u32, len, len] {
+        file.extend(word.to_le_bytes());
+    }
     file.extend(packet);
 }
 
@@ -89,28 +86,31 @@ fn ip_packet(
     identification: u16,
     payload: &[u8],
 ) -> Vec<u8> {
-    // A UDP payload has at most 65507 bytes, so both lengths fit into 16 bits.
+    // A UDP payload is at most 65,507 bytes, so both lengths fit in 16 bits.
     let udp_len = (UDP_LEN + payload.len()) as u16;
     let mut packet = Vec::with_capacity(IP_LEN + usize::from(udp_len));
+
     packet.extend([0x45, 0]);
     packet.extend((IP_LEN as u16 + udp_len).to_be_bytes());
     packet.extend(identification.to_be_bytes());
-    // Do not fragment; 64 hops.
+    // Don't fragment, TTL 64.
     packet.extend([0x40, 0, 64, UDP, 0, 0]);
     packet.extend(&source.ipv6().octets()[12..]);
     packet.extend(&destination.ipv6().octets()[12..]);
     let sum = checksum(&packet);
     packet[10..12].copy_from_slice(&sum.to_be_bytes());
+
     for word in [source.port(), destination.port(), udp_len, 0] {
         packet.extend(word.to_be_bytes());
     }
     packet.extend(payload);
+
     // The UDP checksum also covers both addresses, the protocol and the length.
     let mut covered = packet[12..IP_LEN].to_vec();
     covered.extend([0, UDP]);
     covered.extend(udp_len.to_be_bytes());
     covered.extend(&packet[IP_LEN..]);
-    // A checksum field of 0 would mean that there is no checksum.
+    // Zero is reserved for "no checksum".
     let sum = match checksum(&covered) {
         0 => u16::MAX,
         sum => sum,
@@ -135,7 +135,7 @@ fn checksum(bytes: &[u8]) -> u16 {
 mod tests {
     use super::*;
 
-    /// The example of RFC 1071, §3.
+    /// From RFC 1071, §3.
     #[test]
     fn checksum_matches_the_example_of_the_rfc() {
         assert_eq!(
@@ -149,7 +149,7 @@ mod tests {
         );
     }
 
-    /// The sum over data that includes its own checksum is zero.
+    /// Summing data together with its checksum gives zero.
     #[test]
     fn checksums_and_lengths_of_packets_are_correct() {
         let [a, b] = [1, 2].map(|last| Address::v4(Ipv4Addr::new(10, 0, 0, last), 9000));

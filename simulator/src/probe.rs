@@ -1,5 +1,4 @@
-//! What the world and its checkers can see of a service under test: its calls, and whether a fault
-//! has damaged its state.
+//! Lets the world and its checkers observe the service under test.
 
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
@@ -7,47 +6,44 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::{ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-/// Looks into the service of an applier. Only the [program](crate::world::Program) knows the type
-/// of its service, so it supplies these functions.
+/// Accessors for an applier's service, supplied by the [`Program`](crate::world::Program) because
+/// only it knows the service's type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
-    /// Takes the calls that the service has executed since the last time. Returns `None` if the
-    /// service does not record its calls.
+    /// Drains the recorded calls, or returns `None` if the service doesn't record them.
     pub(crate) take_calls: fn(&Applier) -> Option<Vec<Made>>,
-    /// Returns whether a fault has damaged the state of the service.
+    /// Whether a fault has corrupted the service's state.
     pub(crate) is_damaged: fn(&Applier) -> bool,
 }
 
 impl Probe {
-    /// The probe for a service that records nothing, and that no fault damages.
+    /// For a service that records nothing and is never corrupted.
     pub(crate) const NONE: Self = Self {
         take_calls: |_| None,
         is_damaged: |_| false,
     };
 }
 
-/// A call of the service that one replica has executed, with its result.
+/// A call executed by one replica, with its result.
 pub(crate) struct Made {
     pub(crate) call: Call,
     pub(crate) done: Done,
-    /// Time and id of the timer that fires next after the call; `None` for a read.
+    /// The deadline and id of the next timer after the call, or `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
-    /// Whether the call has changed a parallel service.
+    /// Whether the call modified a parallel service.
     pub(crate) has_partitions: bool,
-    /// For a read that depends on the time, the log time at which its reply expires.
+    /// The log time at which the reply to a time-dependent read expires.
     pub(crate) expiry: Option<Instant>,
 }
 
-/// One call of the service.
+/// A call into the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Call {
     pub(crate) action: Action,
     pub(crate) context: QueryContext,
-    /// Maximum length of the reply.
     pub(crate) reply_max: usize,
 }
 
-/// The reason for a call of the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Write(Bytes),
@@ -74,34 +70,34 @@ impl Action {
                 machine.session_closed(*client, *reason, context)
             }
         }
-        if matches!(self, Self::Write(_) | Self::Read(_)) {
-            CallResult::of(reply)
-        } else {
-            CallResult::None
+
+        match self {
+            Self::Write(_) | Self::Read(_) => CallResult::of(reply),
+            _ => CallResult::None,
         }
     }
 }
 
-/// Result of a [`Call`].
+/// The result of a [`Call`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Done {
     pub(crate) answer: CallResult,
-    /// Messages to clients.
+    /// Events sent to clients.
     pub(crate) messages: Vec<(ClientId, Bytes)>,
 }
 
-/// Reply to a request.
+/// How the service responded to a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CallResult {
-    /// The reply of the service.
+    /// A successful reply.
     Reply(Bytes),
-    /// An error of the service.
+    /// A service error.
     Error(Bytes),
-    /// The reason why the service has not executed the request.
+    /// The request was rejected without being executed, for this reason.
     Refused(Bytes),
-    /// The reply was too long for its client.
+    /// The reply was too large for the client.
     TooLong,
-    /// The call was a timer or a session callback, so it has no reply.
+    /// Timers and session callbacks have no reply.
     None,
 }
 
@@ -110,11 +106,11 @@ impl CallResult {
         if reply.overflowed() {
             return Self::TooLong;
         }
+
         let bytes = Bytes::copy_from_slice(reply.as_bytes());
         if reply.refused() {
-            return Self::Refused(bytes);
-        }
-        if reply.failed() {
+            Self::Refused(bytes)
+        } else if reply.failed() {
             Self::Error(bytes)
         } else {
             Self::Reply(bytes)

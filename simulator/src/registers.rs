@@ -1,4 +1,4 @@
-//! The service of simulated clusters: numbered registers with get, set, compare-and-set and add.
+//! The simulator's default service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,17 +8,17 @@ use bytes::Bytes;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
-/// A request to [`Registers`]. All numbers are unsigned. An unset register has the value 0.
+/// A request to [`Registers`]. Unset registers hold 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Request {
-    /// Returns the value of a register. The upper 32 bits of the register's number give the length
-    /// to which the reply is padded with zeros. So tests can have replies of any length.
+    /// Reads a register. The reply is zero-padded to the length in the key's upper 32 bits, so that
+    /// tests can get replies of any size.
     Get(u64),
-    /// Sets a register to a value. Returns the value before.
+    /// Sets a register and returns its previous value.
     Set(u64, u64),
-    /// Compare-and-set with (register, expected value, new value). Returns the previous value.
+    /// Compare-and-set: (register, expected, new). Returns the previous value.
     Cas(u64, u64, u64),
-    /// Adds to a register. Returns the value after the addition.
+    /// Adds to a register and returns the sum.
     Add(u64, u64),
 }
 
@@ -34,7 +34,7 @@ impl Request {
         words.iter().flat_map(|word| word.to_be_bytes()).collect()
     }
 
-    /// Decodes a request. Further bytes are ignored, so that tests can make requests of any length.
+    /// Decodes a request, ignoring trailing bytes so that tests can pad it to any size.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let word = |at: usize| {
             Some(u64::from_be_bytes(
@@ -51,7 +51,7 @@ impl Request {
     }
 }
 
-/// Describes an encoded request in words, such as `add 3 to 1`.
+/// Describes an encoded request, such as `add 3 to 1`.
 pub fn describe_request(bytes: &[u8]) -> String {
     match Request::decode(bytes) {
         Some(Request::Get(key)) => format!("get {key}"),
@@ -62,7 +62,7 @@ pub fn describe_request(bytes: &[u8]) -> String {
     }
 }
 
-/// Describes an encoded reply in words.
+/// Describes an encoded reply.
 pub fn describe_reply(bytes: &[u8]) -> String {
     decode_reply(bytes).map_or_else(
         || format!("malformed ({} B)", bytes.len()),
@@ -70,22 +70,22 @@ pub fn describe_reply(bytes: &[u8]) -> String {
     )
 }
 
-/// A test service with numbered `u64` registers, which supports get, set, compare-and-set and add.
+/// A test service with numbered `u64` registers.
 #[derive(Clone, Debug, Default)]
 pub struct Registers {
     values: BTreeMap<u64, u64>,
-    /// Hash of all registers and their values, independent of their order. Every change updates it.
+    /// Order-independent hash of `values`, maintained incrementally.
     hash: u64,
     queries: Arc<AtomicU64>,
 }
 
 impl Registers {
-    /// Value of a register.
+    /// The value of register `key`.
     pub fn value(&self, key: u64) -> u64 {
         self.values.get(&key).copied().unwrap_or(0)
     }
 
-    /// Number of times that `query` ran on this replica.
+    /// How often `query` has run on this replica.
     pub fn queries(&self) -> u64 {
         self.queries.load(Ordering::Relaxed)
     }
@@ -120,6 +120,7 @@ impl StateMachine for Registers {
         | Request::Set(key, _)
         | Request::Cas(key, ..)
         | Request::Add(key, _)) = request;
+
         let before = self.value(key);
         match request {
             Request::Set(_, value) => self.set(key, value),
@@ -127,6 +128,7 @@ impl StateMachine for Registers {
             Request::Add(_, amount) => self.set(key, before.wrapping_add(amount)),
             Request::Get(_) | Request::Cas(..) => {}
         }
+
         let answer = if matches!(request, Request::Add(..)) {
             self.value(key)
         } else {
@@ -139,12 +141,11 @@ impl StateMachine for Registers {
         self.queries.fetch_add(1, Ordering::Relaxed);
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
-            reply.write(&vec![
-                0;
-                ((key >> 32) as usize)
-                    .saturating_sub(8)
-                    .min(reply.remaining())
-            ]);
+
+            let padding = ((key >> 32) as usize)
+                .saturating_sub(8)
+                .min(reply.remaining());
+            reply.write(&vec![0; padding]);
         }
     }
 
@@ -153,17 +154,17 @@ impl StateMachine for Registers {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let pairs: Vec<_> = self
+        let entries: Vec<_> = self
             .values
             .iter()
             .map(|(key, value)| [key.to_be_bytes(), value.to_be_bytes()])
             .collect();
-        pairs.into_flattened().into_flattened()
+        entries.into_flattened().into_flattened()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        let pairs = snapshot.chunks_exact(16);
-        if !pairs.remainder().is_empty() {
+        let entries = snapshot.chunks_exact(16);
+        if !entries.remainder().is_empty() {
             return Err(format!(
                 "malformed snapshot: {} bytes are not a multiple of 16",
                 snapshot.len()
@@ -171,8 +172,8 @@ impl StateMachine for Registers {
             .into());
         }
         *self = Self::default();
-        for pair in pairs {
-            let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| pair[at + i]));
+        for entry in entries {
+            let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| entry[at + i]));
             self.set(word(0), word(8));
         }
         Ok(())

@@ -1,24 +1,21 @@
-//! Queue of future events, ordered by time.
+//! A time-ordered queue of future events.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use r2p2::Instant;
 
-/// Events of type `E`, each due at a given time. Events due at the same time come out in the order
-/// in which they were added.
+/// Events ordered by time, and by insertion order among equal times.
 #[derive(Clone, Debug)]
 pub struct Schedule<E> {
-    /// The next due event first. The heap moves its elements often, so it holds only their slots,
-    /// and the events themselves stay in place.
+    /// Holds slot numbers rather than events, because a heap moves its elements a lot.
     due: BinaryHeap<Reverse<Due>>,
     events: Vec<Option<E>>,
-    /// Empty slots of `events`.
+    /// Unused slots in `events`.
     free: Vec<u32>,
     added: u64,
 }
 
-/// Due time and slot of an event. Compared by time, then by the order of addition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Due {
     at: Instant,
@@ -38,16 +35,18 @@ impl<E> Default for Schedule<E> {
 }
 
 impl<E> Schedule<E> {
-    /// Adds an event. An event at [`Instant::FAR_FUTURE`] is never due and is not kept.
+    /// Adds an event, unless it's scheduled for [`Instant::FAR_FUTURE`].
     pub fn push(&mut self, at: Instant, event: E) {
         if at == Instant::FAR_FUTURE {
             return;
         }
+
         let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             u32::try_from(self.events.len() - 1).expect("fewer than 2^32 events are pending")
         });
         self.events[slot as usize] = Some(event);
+
         self.added += 1;
         self.due.push(Reverse(Due {
             at,
@@ -56,12 +55,12 @@ impl<E> Schedule<E> {
         }));
     }
 
-    /// Time at which the next event is due.
+    /// When the next event is due.
     pub fn next_at(&self) -> Option<Instant> {
         self.due.peek().map(|Reverse(due)| due.at)
     }
 
-    /// Removes and returns the next event if it is due at `end` or earlier.
+    /// Pops the next event if it's due by `end`.
     pub fn pop_until(&mut self, end: Instant) -> Option<(Instant, E)> {
         if self.next_at()? > end {
             return None;
@@ -71,21 +70,19 @@ impl<E> Schedule<E> {
         self.events[slot as usize].take().map(|event| (at, event))
     }
 
-    /// All pending events with their times, in no particular order.
+    /// The pending events, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (Instant, &E)> {
         self.due
             .iter()
             .filter_map(|Reverse(due)| Some((due.at, self.events[due.slot as usize].as_ref()?)))
     }
 
-    /// Makes the selected events due at `latest`, unless they are due earlier.
+    /// Reschedules the selected events to no later than `latest`.
     pub fn bring_forward(&mut self, latest: Instant, is_selected: impl Fn(&E) -> bool) {
         let mut all = std::mem::take(&mut self.due).into_vec();
         for Reverse(due) in &mut all {
-            if self.events[due.slot as usize]
-                .as_ref()
-                .is_some_and(&is_selected)
-            {
+            let event = self.events[due.slot as usize].as_ref();
+            if event.is_some_and(&is_selected) {
                 due.at = due.at.min(latest);
             }
         }
@@ -120,6 +117,7 @@ mod tests {
             schedule.push(at(nanos), event);
         }
         assert_eq!((schedule.next_at(), schedule.len()), (Some(at(3)), 5));
+
         let mut popped = Vec::new();
         while let Some((_, event)) = schedule.pop_until(at(5)) {
             popped.push(event);
@@ -149,14 +147,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn events_come_out_as_a_stable_sort_orders_them(times in proptest::collection::vec(0u64..20, 0..60)) {
+        fn events_come_out_as_a_stable_sort_orders_them(
+            times in proptest::collection::vec(0u64..20, 0..60),
+        ) {
             let mut schedule = Schedule::default();
             for (number, nanos) in times.iter().enumerate() {
                 schedule.push(at(*nanos), number);
             }
-            let mut expected: Vec<(Instant, usize)> = times.iter().enumerate().map(|(n, nanos)| (at(*nanos), n)).collect();
+
+            let mut expected: Vec<(Instant, usize)> =
+                times.iter().enumerate().map(|(n, nanos)| (at(*nanos), n)).collect();
             expected.sort_unstable();
-            let popped: Vec<(Instant, usize)> = std::iter::from_fn(|| schedule.pop_until(at(20))).collect();
+            let popped: Vec<(Instant, usize)> =
+                std::iter::from_fn(|| schedule.pop_until(at(20))).collect();
             prop_assert_eq!(popped, expected);
         }
     }

@@ -1,14 +1,14 @@
 //! Independent random streams derived from one seed.
 //!
-//! Drawing from one stream never changes what another stream returns. So a run with one fault
-//! removed is otherwise the same run.
+//! Streams don't affect each other, so removing one kind of fault leaves the rest of a run
+//! unchanged.
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// Creates the random stream with this name and number.
+/// Derives the stream identified by `name` and `number`.
 pub fn stream(seed: u64, name: &str, number: u64) -> SmallRng {
-    // FNV-1a, followed by a finalizer, so that similar names and numbers give unrelated streams.
+    // FNV-1a plus a finalizer, so that similar names and numbers give unrelated streams.
     let name = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });

@@ -1,5 +1,4 @@
-//! [`Twin`]: a replica that executes on parallel workers, and must agree with a replica that
-//! executes sequentially.
+//! Checks parallel execution against a sequential replica.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,28 +16,28 @@ use rand::rngs::SmallRng;
 use crate::bundles;
 use crate::checkers::{Result, Violation, self_check};
 
-/// An applier with parallel workers, which gets the same work as a sequential *original* applier.
+/// An applier with parallel workers that shadows a sequential *original*.
 ///
-/// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
-/// packets of the original, in any order, and reach the same hashes and snapshots. Only the way in
-/// which replies share packets may differ.
+/// The twin lags by a random amount, and its jobs finish in random order. It must still reach the
+/// same hashes and snapshots, and send the same replies, though possibly reordered or bundled
+/// differently.
 #[derive(Debug)]
 pub struct Twin {
     applier: Applier,
     backlog: VecDeque<Work>,
-    /// Dispatched jobs. The first `workers` of them count as running; the others wait.
+    /// Dispatched jobs, of which the first `workers` count as running.
     jobs: VecDeque<Box<Job>>,
     workers: usize,
     rng: SmallRng,
-    /// Probability that a running job ends in one step of the twin.
-    haste: f64,
-    /// Probability that the twin processes its backlog when it receives work. A low value fills the
-    /// scheduler's window.
-    diligence: f64,
+    /// Chance per step that a running job finishes.
+    finish_probability: f64,
+    /// Chance that new work triggers processing of the backlog. Low values fill the scheduler's
+    /// window.
+    advance_probability: f64,
     expected: Expected,
 }
 
-/// The results of the original applier that the twin has yet to reproduce.
+/// Results from the original that the twin has yet to reproduce.
 #[derive(Debug)]
 struct Expected {
     node: NodeId,
@@ -46,69 +45,71 @@ struct Expected {
     digests: VecDeque<StateDigest>,
     local_replies: BTreeMap<LocalReadId, LocalReply>,
     difference: Option<String>,
-    /// After a panic of the original's service: the packets that only the twin has sent.
+    /// Packets that only the twin sent, collected after the original's service panics.
     early: Option<Vec<Bytes>>,
 }
 
 impl Twin {
     /// Creates a twin with `config.workers` workers.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
-        let (backlog, jobs, packets, digests) = Default::default();
         let expected = Expected {
             node: config.me,
-            packets,
-            digests,
+            packets: BTreeMap::new(),
+            digests: VecDeque::new(),
             local_replies: BTreeMap::new(),
             difference: None,
             early: None,
         };
+
         let workers = config.workers;
-        let haste = [0.05, 0.3, 0.7][rng.random_range(0..3)];
-        let diligence = [0.5, 0.1][rng.random_range(0..2)];
+        let finish_probability = [0.05, 0.3, 0.7][rng.random_range(0..3)];
+        let advance_probability = [0.5, 0.1][rng.random_range(0..2)];
         Self {
             applier: Applier::new(service, config),
-            backlog,
-            jobs,
+            backlog: VecDeque::new(),
+            jobs: VecDeque::new(),
             workers,
             rng,
-            haste,
-            diligence,
+            finish_probability,
+            advance_probability,
             expected,
         }
     }
 
-    /// The applier with workers.
+    /// The parallel applier.
     pub fn applier(&self) -> &Applier {
         &self.applier
     }
 
-    /// Records packets that the original has sent, which the twin must send too. Packets for a
-    /// client's pull must be left out: a real pull follows a reply, but the twin may not have sent
-    /// that reply yet.
+    /// Expects the twin to send the same `packets` as the original.
+    ///
+    /// Leave out packets sent for a pull: a pull follows a reply, which the twin may not have sent
+    /// yet.
     pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
-            for alone in bundles::packets(packet.clone()) {
-                *self.expected.packets.entry((*to, alone)).or_default() += 1;
+            for single in bundles::packets(packet.clone()) {
+                *self.expected.packets.entry((*to, single)).or_default() += 1;
             }
         }
     }
 
-    /// Records the result of a local read on the original, which the twin must reproduce.
+    /// Expects the same result for a local read.
     pub fn expect_local(&mut self, reply: &LocalReply) {
         self.expected.local_replies.insert(reply.id, reply.clone());
     }
 
-    /// Queues work that the original has executed. `digest` is the state digest that this work has
-    /// caused, if any. All packets of the work must already have been passed to `expect`.
+    /// Queues work that the original has executed, with the state digest it produced, if any. Pass
+    /// its packets to `expect` first.
     ///
     /// # Errors
-    /// The twin has got a different result, for this or earlier work.
+    /// If the twin has diverged on this or earlier work.
     pub fn follow(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
         self.backlog.push_back(work);
-        // Work also comes in batches.
-        if self.rng.random_bool(self.diligence) {
-            self.advance(self.haste);
+
+        // Sometimes let work pile up into a batch.
+        if self.rng.random_bool(self.advance_probability) {
+            self.advance(self.finish_probability);
         }
         if digest.is_some() {
             self_check::applier(self.expected.node, &self.applier)?;
@@ -116,27 +117,27 @@ impl Twin {
         self.expected.verdict(self.workers)
     }
 
-    /// Queues the entry on which the original's service has panicked, or a later entry. The twin
-    /// may then send replies that the original has not sent.
+    /// Queues an entry at or after the one that made the original's service panic. The twin may now
+    /// send replies that the original didn't.
     pub fn follow_halted(&mut self, work: Work) {
         self.expected.early.get_or_insert_default();
         self.backlog.push_back(work);
     }
 
-    /// Returns the replies that only the twin has sent, because it executed their requests ahead of
-    /// a panic. Call it after the twin has [caught up](Self::catch_up). From then on the twin must
-    /// agree with the original again.
+    /// Drains the replies to requests that only the twin executed ahead of a panic. Call this after
+    /// [`catch_up`](Self::catch_up); from then on, the two must agree again.
     pub fn take_early_packets(&mut self) -> Vec<Bytes> {
         self.expected.early.take().unwrap_or_default()
     }
 
-    /// Finishes all work, and compares the whole state. After a panic of the twin's service, only
-    /// the packets that it has sent are compared.
+    /// Finishes all work and compares the whole state, or only the packets sent if the twin's
+    /// service has panicked.
     ///
     /// # Errors
-    /// The first difference.
+    /// The first difference found.
     pub fn catch_up(&mut self, original: &Applier) -> Result {
         self.advance(1.0);
+
         if !self.backlog.is_empty() || !self.applier.is_idle() {
             self.expected.differs(format!(
                 "it is stuck after entry {}",
@@ -158,84 +159,97 @@ impl Twin {
             }
             if self.applier.snapshot() != original.snapshot() {
                 self.expected.differs(format!(
-                    "it has another state after entry {}",
+                    "its state differs after entry {}",
                     original.applied()
                 ));
             }
         }
+
         self.expected.verdict(self.workers)
     }
 
-    /// Installs the state of the original, after the twin has [caught up](Self::catch_up).
+    /// Installs the original's state. Call this after [`catch_up`](Self::catch_up).
     ///
     /// # Panics
-    /// If the service cannot restore its snapshot.
+    /// If the service can't restore its own snapshot.
     pub fn install(&mut self, original: &Applier) {
         self.applier
             .restore(&mut &original.snapshot()[..])
             .expect("a frozen state can be restored");
     }
 
-    fn advance(&mut self, haste: f64) {
+    fn advance(&mut self, finish_probability: f64) {
         loop {
-            let has_moved = self.step().unwrap_or_else(|panic| {
+            let progressed = self.step().unwrap_or_else(|panic| {
                 if self.expected.early.is_none() {
-                    // A logged error fails a run of the swarm.
+                    // Logging an error fails a swarm run.
                     tracing::error!("with {} workers: {panic}", self.workers);
                 }
                 true
             });
-            if let Some(found) = self.applier.take_digest()
-                && self.expected.digests.pop_front() != Some(found)
-            {
-                self.expected
-                    .differs(format!("it has another hash after entry {}", found.index));
+            self.compare_results();
+
+            let probability = if progressed {
+                self.finish_probability / 8.0
+            } else {
+                finish_probability
+            };
+            if !self.jobs.is_empty() && self.rng.random_bool(probability) {
+                self.finish_random_job();
+            } else if !progressed {
+                break;
             }
-            self.applier.take_executed_reads();
-            self.applier
-                .take_local_replies()
-                .for_each(|reply| self.expected.answered_locally(&reply));
-            if !self.jobs.is_empty()
-                && self
-                    .rng
-                    .random_bool(if has_moved { self.haste / 8.0 } else { haste })
-            {
-                let position = self.rng.random_range(0..self.jobs.len().min(self.workers));
-                let mut job = self
-                    .jobs
-                    .remove(position)
-                    .expect("the position is in the queue");
-                job.run();
-                self.applier
-                    .complete(job, &mut |to, packet| self.expected.sent(to, packet));
-            } else if !has_moved {
-                return self.applier.flush(&mut |to, packet| {
-                    if bundles::has_replies(&packet) {
-                        self.expected.sent(to, packet);
-                    }
-                });
+        }
+
+        self.applier.flush(&mut |to, packet| {
+            if bundles::has_replies(&packet) {
+                self.expected.sent(to, packet);
             }
+        });
+    }
+
+    fn compare_results(&mut self) {
+        if let Some(found) = self.applier.take_digest()
+            && self.expected.digests.pop_front() != Some(found)
+        {
+            self.expected
+                .differs(format!("its hash differs after entry {}", found.index));
+        }
+
+        self.applier.take_executed_reads();
+        for reply in self.applier.take_local_replies() {
+            self.expected.answered_locally(&reply);
         }
     }
 
-    /// Takes one scheduling or execution step. Returns whether there was anything to do.
+    fn finish_random_job(&mut self) {
+        let position = self.rng.random_range(0..self.jobs.len().min(self.workers));
+        let mut job = self
+            .jobs
+            .remove(position)
+            .expect("the position is in the queue");
+        job.run();
+        self.applier
+            .complete(job, &mut |to, packet| self.expected.sent(to, packet));
+    }
+
+    /// Returns whether the scheduler or applier made progress.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
         let send = &mut |to, packet| self.expected.sent(to, packet);
         self.applier.look_ahead(&self.backlog);
         let route = self.applier.route(self.backlog.iter());
-        match (
-            route,
-            (route != Route::Wait)
-                .then(|| self.backlog.pop_front())
-                .flatten(),
-        ) {
+        let work = match route {
+            Route::Wait => None,
+            _ => self.backlog.pop_front(),
+        };
+
+        match (route, work) {
             (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
             (Route::Split, Some(Work::Apply(bundle))) => {
                 let operations: Vec<_> = bundle.split().map(Work::Apply).collect();
-                operations
-                    .into_iter()
-                    .rev()
-                    .for_each(|operation| self.backlog.push_front(operation));
+                for operation in operations.into_iter().rev() {
+                    self.backlog.push_front(operation);
+                }
             }
             (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
@@ -251,20 +265,20 @@ impl Twin {
 
 impl Expected {
     fn sent(&mut self, to: Address, packet: Bytes) {
-        bundles::packets(packet)
-            .into_iter()
-            .for_each(|alone| self.sent_alone(to, alone));
+        for single in bundles::packets(packet) {
+            self.sent_single(to, single);
+        }
     }
 
-    fn sent_alone(&mut self, to: Address, packet: Bytes) {
-        let sent = (to, packet);
-        match self.packets.remove(&sent) {
+    fn sent_single(&mut self, to: Address, packet: Bytes) {
+        let key = (to, packet.clone());
+        match self.packets.remove(&key) {
             None => match &mut self.early {
-                Some(early) => early.push(sent.1),
-                None => self.differs(format!("only it sends {:?} to {to}", sent.1)),
+                Some(early) => early.push(packet),
+                None => self.differs(format!("only it sends {packet:?} to {to}")),
             },
             Some(1) => {}
-            Some(count) => _ = self.packets.insert(sent, count - 1),
+            Some(count) => _ = self.packets.insert(key, count - 1),
         }
     }
 
@@ -282,12 +296,13 @@ impl Expected {
     }
 
     fn verdict(&mut self, workers: usize) -> Result {
-        self.difference.take().map_or(Ok(()), |what| {
-            Err(Violation::WorkersDiffer {
+        match self.difference.take() {
+            Some(what) => Err(Violation::WorkersDiffer {
                 node: self.node,
                 workers,
                 what,
-            })
-        })
+            }),
+            None => Ok(()),
+        }
     }
 }

@@ -1,54 +1,51 @@
-//! Configuration of a network.
+//! Network configuration.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::latency::Latency;
 
-/// Configuration of the network, and of how fast hosts read from it.
+/// Configures the network and how fast hosts read from it.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct NetworkConfig {
-    /// Distribution of the latency, drawn separately for each receiver of a multicast.
+    /// Latency distribution, sampled separately for each receiver of a multicast.
     pub latency: Latency,
-    /// Share of datagrams that take [`spike`](Self::spike) longer.
+    /// Fraction of datagrams that suffer a latency spike.
     pub spikes: f64,
-    /// Extra latency of the datagrams that [`spikes`](Self::spikes) selects.
+    /// Extra latency of a spike.
     pub spike: Duration,
-    /// Whether datagrams from one host to another arrive in the order in which they were sent.
-    /// Datagrams chosen by [`reorder`](Self::reorder) and copies are exceptions. If not set, each
-    /// datagram arrives after its own latency.
+    /// Whether datagrams between two hosts arrive in the order sent, apart from duplicates and
+    /// those picked by [`reorder`](Self::reorder). Otherwise their latencies are independent.
     pub in_order: bool,
-    /// Share of datagrams that may be overtaken. They take up to [`reorder_by`](Self::reorder_by)
-    /// longer, without delaying later datagrams.
+    /// Fraction of datagrams that are held back, letting later ones overtake them.
     pub reorder: f64,
-    /// Maximum extra latency of the datagrams that [`reorder`](Self::reorder) selects.
+    /// How long a datagram may be held back.
     pub reorder_by: Duration,
-    /// Share of datagrams that are lost, decided separately for each receiver of a multicast.
+    /// Fraction of datagrams lost, independently for each receiver of a multicast.
     pub loss: f64,
-    /// Share of datagrams that arrive twice.
+    /// Fraction of datagrams that arrive twice.
     pub duplicate: f64,
-    /// Share of datagrams in which one bit is flipped.
+    /// Fraction of datagrams that get one bit flipped.
     ///
-    /// Only bits that the protocol must check are flipped: the fixed marks of the header and, in
-    /// fetched data, everything after the envelope. In practice UDP's checksum protects all other
-    /// bits, and no protocol without authentication can detect a changed request.
+    /// Only bits that the protocol must check are flipped: the header's fixed markers and, in
+    /// fetched data, everything after the envelope. In practice the UDP checksum protects the rest,
+    /// and no unauthenticated protocol could detect an altered request.
     pub corrupt: f64,
-    /// Bandwidth of each host in bits of UDP payload per second, for sending and for receiving;
-    /// `None` for no limit. A multicast datagram is sent once.
+    /// Per-host limit in each direction, in bits of UDP payload per second. A multicast is sent
+    /// only once.
     pub bandwidth: Option<u64>,
-    /// Maximum number of bytes that wait to leave a host, and that wait in the switch for a host's
-    /// link. Further datagrams are dropped. Used only with a [`bandwidth`](Self::bandwidth).
+    /// Bytes that can queue on each direction of a link before datagrams are dropped. Ignored
+    /// without a [`bandwidth`](Self::bandwidth).
     pub queue_max: usize,
-    /// Maximum number of bytes that wait in each of a node's two sockets. Each datagram counts 256
-    /// bytes more than its length. Further datagrams are dropped.
+    /// Size in bytes of each of a node's two socket buffers, counting 256 bytes of overhead per
+    /// datagram.
     pub socket_max: usize,
-    /// Time that a node takes to read and handle one datagram. Others wait in its sockets
-    /// meanwhile.
+    /// Time a node spends on each datagram, while later ones wait in its sockets.
     pub processing: Duration,
 }
 
 impl Default for NetworkConfig {
-    /// A fast network without faults. Only the sockets have a limit, which is the runtime's.
+    /// A fast, fault-free network, limited only by the runtime's socket buffer size.
     fn default() -> Self {
         Self {
             latency: Latency::jittered(Duration::from_micros(10), Duration::from_micros(10)),
@@ -75,7 +72,9 @@ impl fmt::Display for NetworkConfig {
         if self.spikes > 0.0 {
             write!(f, ", {} + {:?}", percent(self.spikes), self.spike)?;
         }
-        write!(f, "{}", if self.in_order { ", in order" } else { "" })?;
+        if self.in_order {
+            write!(f, ", in order")?;
+        }
         if self.reorder > 0.0 {
             write!(
                 f,
@@ -84,6 +83,7 @@ impl fmt::Display for NetworkConfig {
                 self.reorder_by
             )?;
         }
+
         let loss = percent(self.loss);
         let duplicate = percent(self.duplicate);
         let corrupt = percent(self.corrupt);
@@ -91,6 +91,7 @@ impl fmt::Display for NetworkConfig {
             f,
             "; loss {loss}, duplicated {duplicate}, corrupted {corrupt}"
         )?;
+
         if let Some(bandwidth) = self.bandwidth {
             write!(
                 f,

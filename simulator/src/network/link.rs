@@ -4,17 +4,15 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// One direction of a link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Link {
-    /// Time at which everything in the queue has been transmitted.
-    free: Instant,
+    /// When the queue will have drained.
+    idle_at: Instant,
 }
 
 impl Link {
-    /// Adds a datagram of `len` bytes to the queue of a link with `bandwidth` bits per second.
-    /// Returns the time at which its transmission ends, or `None` if more than `queue_max` bytes
-    /// would wait. The datagram in transmission counts as waiting.
+    /// Queues `len` bytes and returns when their transmission finishes, or `None` if the backlog,
+    /// including the datagram being transmitted, would exceed `queue_max` bytes.
     pub(super) fn enqueue(
         &mut self,
         now: Instant,
@@ -22,18 +20,17 @@ impl Link {
         bandwidth: u64,
         queue_max: usize,
     ) -> Option<Instant> {
-        let free = self.free.max(now) + time_of(len, bandwidth);
-        if free.since(now) > time_of(queue_max, bandwidth) {
+        let done = self.idle_at.max(now) + transmission_time(len, bandwidth);
+        if done.since(now) > transmission_time(queue_max, bandwidth) {
             return None;
         }
-        self.free = free;
-        Some(free)
+        self.idle_at = done;
+        Some(done)
     }
 }
 
-/// Returns the transmission time of `len` bytes at `bandwidth` bits per second, rounded up to a
-/// nanosecond.
-fn time_of(len: usize, bandwidth: u64) -> Duration {
+/// `bandwidth` is in bits per second. Rounds up to a nanosecond.
+fn transmission_time(len: usize, bandwidth: u64) -> Duration {
     let bits = len as u128 * 8;
     let nanos = (bits * 1_000_000_000).div_ceil(u128::from(bandwidth.max(1)));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -83,8 +80,11 @@ mod tests {
 
     #[test]
     fn a_slow_link_rounds_up_and_no_length_overflows() {
-        assert_eq!(time_of(1, 3 * GIGABIT), Duration::from_nanos(3));
-        assert_eq!(time_of(usize::MAX, 1), Duration::from_nanos(u64::MAX));
-        assert_eq!(time_of(0, 1), Duration::ZERO);
+        assert_eq!(transmission_time(1, 3 * GIGABIT), Duration::from_nanos(3));
+        assert_eq!(
+            transmission_time(usize::MAX, 1),
+            Duration::from_nanos(u64::MAX)
+        );
+        assert_eq!(transmission_time(0, 1), Duration::ZERO);
     }
 }

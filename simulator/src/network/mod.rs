@@ -1,13 +1,13 @@
-//! A network in virtual time. It decides whether and when a datagram reaches its receiver.
+//! A virtual-time network that decides whether and when each datagram arrives.
 //!
-//! Hosts are numbers. Each host has its own link to one switch. A datagram passes four stages:
+//! Hosts are numbered, and each has its own link to a single switch. A datagram passes through:
 //!
 //! 1. the egress queue of the sender's link ([`Network::depart`]);
-//! 2. the network, with latency, loss, copies and reordering ([`Network::cross`]);
+//! 2. the network, which delays, drops, duplicates and reorders it ([`Network::cross`]);
 //! 3. the switch's queue for the receiver's link ([`Network::arrive`]);
-//! 4. the receiver's socket, until the receiver reads it ([`Sockets`]).
+//! 4. the receiver's socket buffer ([`Sockets`]).
 //!
-//! The caller keeps the datagrams and the time. Nothing here interprets a datagram.
+//! The caller owns the datagrams and the clock; this module never looks inside a datagram.
 
 mod config;
 mod latency;
@@ -29,23 +29,22 @@ use link::Link;
 
 use crate::streams::stream;
 
-/// A simulated network. See the module.
+/// A simulated network; see the [module documentation](self).
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
     randomness: Randomness,
-    /// Links from each host to the switch.
+    /// Host-to-switch links.
     up: Vec<Link>,
-    /// Links from the switch to each host.
+    /// Switch-to-host links.
     down: Vec<Link>,
-    /// Further delay between each host and the switch, in each direction.
+    /// Extra one-way delay between each host and the switch.
     distances: Vec<Duration>,
-    /// Arrival time of the last datagram that kept its order, by sender and receiver.
-    last: BTreeMap<(usize, usize), Instant>,
+    /// Latest in-order arrival time for each (sender, receiver) pair.
+    last_arrival: BTreeMap<(usize, usize), Instant>,
 }
 
-/// A separate random generator for each kind of network decision. So disabling one kind in the
-/// configuration does not change the others.
+/// One generator per kind of decision, so that disabling one kind doesn't perturb the others.
 #[derive(Debug)]
 struct Randomness {
     loss: SmallRng,
@@ -55,20 +54,19 @@ struct Randomness {
     order: SmallRng,
 }
 
-/// Result of a datagram's way across the network.
+/// The result of [`Network::cross`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Crossing {
-    /// Whether the datagram is lost at random.
+    /// Whether the datagram is randomly lost.
     pub lost: bool,
-    /// Time at which the datagram reaches the receiver's link, if it is not lost.
+    /// When it reaches the receiver's link, unless lost.
     pub at: Instant,
-    /// Time at which a duplicate of the datagram reaches the receiver's link; `None` if there is no
-    /// duplicate.
+    /// When its duplicate does, if there is one.
     pub copy_at: Option<Instant>,
 }
 
 impl Network {
-    /// Creates a network of `hosts` hosts. All randomness comes from `seed`.
+    /// Creates a network whose randomness derives entirely from `seed`.
     pub fn new(seed: u64, hosts: usize, config: NetworkConfig) -> Self {
         Self {
             config,
@@ -82,16 +80,16 @@ impl Network {
             up: vec![Link::default(); hosts],
             down: vec![Link::default(); hosts],
             distances: vec![Duration::ZERO; hosts],
-            last: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
         }
     }
 
-    /// Returns the number of hosts.
+    /// The number of hosts.
     pub fn hosts(&self) -> usize {
         self.up.len()
     }
 
-    /// Returns the configuration.
+    /// The current configuration.
     pub fn config(&self) -> &NetworkConfig {
         &self.config
     }
@@ -101,79 +99,79 @@ impl Network {
         self.config = config;
     }
 
-    /// Sets the time that datagrams from and to a host take in addition to their latency.
+    /// Adds a one-way delay to all traffic to and from `host`.
     pub fn set_distance(&mut self, host: usize, one_way: Duration) {
         self.distances[host] = one_way;
     }
 
-    /// Adds a datagram of `len` bytes to the sender's link, once for all its receivers. Returns the
-    /// time at which it has left, or `None` if the queue is full.
+    /// Queues `len` bytes on the sender's link, once for all receivers of the datagram.
+    ///
+    /// Returns when transmission finishes, or `None` if the queue is full.
     pub fn depart(&mut self, now: Instant, from: usize, len: usize) -> Option<Instant> {
-        let NetworkConfig {
-            bandwidth,
-            queue_max,
-            ..
-        } = self.config;
-        bandwidth.map_or(Some(now), |bandwidth| {
-            self.up[from].enqueue(now, len, bandwidth, queue_max)
-        })
+        let Some(bandwidth) = self.config.bandwidth else {
+            return Some(now);
+        };
+        self.up[from].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
-    /// Moves a datagram that left at `departed` across the network to one receiver. `None` stands
-    /// for a host outside the network, for which no order is kept.
+    /// Carries a datagram that left at `departed` to one receiver. `None` is an external host,
+    /// whose traffic isn't kept in order.
     ///
-    /// The random values depend only on the configuration and on the number of previous calls.
+    /// The random values depend only on the configuration and the number of earlier calls.
     pub fn cross(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Crossing {
         let lost = happens(&mut self.randomness.loss, self.config.loss);
         let copied = happens(&mut self.randomness.copies, self.config.duplicate);
-        let distance = |host: Option<usize>| {
-            host.filter(|_| from != to)
-                .map_or(Duration::ZERO, |at| self.distances[at])
+
+        let distance = |host: Option<usize>| match host {
+            Some(host) if from != to => self.distances[host],
+            _ => Duration::ZERO,
         };
         let departed = departed + distance(from) + distance(to);
+
         let at = self.arrival(departed, from, to);
-        let copy_at =
-            copied.then(|| departed + self.config.latency.draw(&mut self.randomness.copies));
+        let copy_at = if copied {
+            Some(departed + self.config.latency.sample(&mut self.randomness.copies))
+        } else {
+            None
+        };
         Crossing { lost, at, copy_at }
     }
 
-    /// Returns whether links have a bandwidth. Then the caller must pass every datagram that has
-    /// crossed to [`Network::arrive`].
+    /// Whether bandwidth is limited, in which case every datagram that crosses must be passed to
+    /// [`Network::arrive`].
     pub fn has_links(&self) -> bool {
         self.config.bandwidth.is_some()
     }
 
-    /// Adds a datagram to the receiver's link. Returns the time at which the receiver has all of
-    /// it, or `None` if the queue is full. Calls must be in the order of arrival.
+    /// Queues a datagram on the receiver's link. Must be called in arrival order.
+    ///
+    /// Returns when it's fully received, or `None` if the queue is full.
     pub fn arrive(&mut self, now: Instant, to: usize, len: usize) -> Option<Instant> {
-        let NetworkConfig {
-            bandwidth,
-            queue_max,
-            ..
-        } = self.config;
-        bandwidth.map_or(Some(now), |bandwidth| {
-            self.down[to].enqueue(now, len, bandwidth, queue_max)
-        })
+        let Some(bandwidth) = self.config.bandwidth else {
+            return Some(now);
+        };
+        self.down[to].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
     fn arrival(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Instant {
         let mut at = departed + self.delay();
-        if let (true, Some(from), Some(to)) = (self.config.in_order, from, to) {
-            let last = self.last.entry((from, to)).or_default();
+        if self.config.in_order
+            && let Some(route) = from.zip(to)
+        {
+            let last = self.last_arrival.entry(route).or_default();
             at = at.max(*last);
             *last = at;
         }
+
         if happens(&mut self.randomness.order, self.config.reorder) {
-            at += self
-                .config
-                .reorder_by
-                .mul_f64(self.randomness.order.random());
+            let fraction = self.randomness.order.random();
+            at += self.config.reorder_by.mul_f64(fraction);
         }
         at
     }
 
     fn delay(&mut self) -> Duration {
-        let delay = self.config.latency.draw(&mut self.randomness.latency);
+        let delay = self.config.latency.sample(&mut self.randomness.latency);
         if happens(&mut self.randomness.spikes, self.config.spikes) {
             delay + self.config.spike
         } else {
@@ -182,8 +180,8 @@ impl Network {
     }
 }
 
-fn happens(rng: &mut SmallRng, share: f64) -> bool {
-    share > 0.0 && rng.random_bool(share)
+fn happens(rng: &mut SmallRng, probability: f64) -> bool {
+    probability > 0.0 && rng.random_bool(probability)
 }
 
 #[cfg(test)]
@@ -226,9 +224,12 @@ mod tests {
             ..NetworkConfig::default()
         });
         network.set_distance(1, 10 * US);
-        let takes = [(0, 1), (1, 0), (1, 1)]
+        let arrivals = [(0, 1), (1, 0), (1, 1)]
             .map(|(from, to)| network.cross(Instant::ZERO, Some(from), Some(to)).at);
-        assert_eq!(takes, [11, 11, 1].map(|micros| Instant::ZERO + micros * US));
+        assert_eq!(
+            arrivals,
+            [11, 11, 1].map(|micros| Instant::ZERO + micros * US)
+        );
     }
 
     #[test]
@@ -242,9 +243,9 @@ mod tests {
             spike: 50 * US,
             ..NetworkConfig::default()
         };
-        let draw = |seed| crossings(&mut Network::new(seed, 2, config), 500);
-        assert_eq!(draw(1), draw(1));
-        assert_ne!(draw(1), draw(2));
+        let run = |seed| crossings(&mut Network::new(seed, 2, config), 500);
+        assert_eq!(run(1), run(1));
+        assert_ne!(run(1), run(2));
     }
 
     #[test]
@@ -355,7 +356,6 @@ mod tests {
         assert!((60..140).contains(&spikes), "{spikes}");
     }
 
-    /// Both directions of a host's link, and the links of different hosts, are independent.
     #[test]
     fn links_do_not_share_their_bandwidth() {
         let mut network = network(NetworkConfig {

@@ -1,24 +1,24 @@
-//! Datagrams that have reached a host and were not read yet: one bounded queue for each socket.
+//! The bounded receive buffers of a host's sockets.
 
 use std::collections::VecDeque;
 
 /// One of a host's sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Socket {
-    /// Socket for messages from other nodes. It is read first.
+    /// Receives from other nodes, and is read first.
     Peers,
-    /// Socket for messages from clients.
+    /// Receives from clients.
     Clients,
 }
 
-/// Error for a full socket, with the dropped datagram.
+/// The socket buffer is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full<D>(
     /// The dropped datagram.
     pub D,
 );
 
-/// Sockets of a host, with datagrams of type `D`.
+/// A host's sockets, holding datagrams of type `D`.
 #[derive(Clone, Debug)]
 pub struct Sockets<D> {
     peers: Queue<D>,
@@ -27,7 +27,14 @@ pub struct Sockets<D> {
 
 #[derive(Clone, Debug)]
 struct Queue<D> {
-    datagrams: VecDeque<(usize, D)>,
+    datagrams: VecDeque<Queued<D>>,
+    bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Queued<D> {
+    datagram: D,
+    /// Includes [`OVERHEAD`].
     bytes: usize,
 }
 
@@ -40,8 +47,7 @@ impl<D> Default for Queue<D> {
     }
 }
 
-/// Bytes that the kernel needs for each datagram in addition to its length. They also limit the
-/// number of empty datagrams.
+/// The kernel's per-datagram overhead in bytes, which also bounds the number of empty datagrams.
 const OVERHEAD: usize = 256;
 
 impl<D> Default for Sockets<D> {
@@ -54,11 +60,10 @@ impl<D> Default for Sockets<D> {
 }
 
 impl<D> Sockets<D> {
-    /// Adds a datagram of `len` bytes to a socket with room for `bytes_max` bytes. Each datagram
-    /// takes 256 bytes more than its length.
+    /// Queues a datagram, charging `len` plus 256 bytes against `bytes_max`.
     ///
     /// # Errors
-    /// The socket is full.
+    /// Returns the datagram if the socket is full.
     pub fn push(
         &mut self,
         socket: Socket,
@@ -74,24 +79,25 @@ impl<D> Sockets<D> {
         if queue.bytes + bytes > bytes_max {
             return Err(Full(datagram));
         }
+
         queue.bytes += bytes;
-        queue.datagrams.push_back((bytes, datagram));
+        queue.datagrams.push_back(Queued { datagram, bytes });
         Ok(())
     }
 
-    /// Reads the next datagram; those of peers come first.
+    /// Reads the next datagram, giving priority to peers.
     pub fn pop(&mut self) -> Option<D> {
         let queue = if self.peers.datagrams.is_empty() {
             &mut self.clients
         } else {
             &mut self.peers
         };
-        let (bytes, datagram) = queue.datagrams.pop_front()?;
+        let Queued { datagram, bytes } = queue.datagrams.pop_front()?;
         queue.bytes -= bytes;
         Some(datagram)
     }
 
-    /// Returns whether there is nothing to read.
+    /// Whether both sockets are empty.
     pub fn is_empty(&self) -> bool {
         self.peers.datagrams.is_empty() && self.clients.datagrams.is_empty()
     }
@@ -130,19 +136,20 @@ mod tests {
         assert_eq!(
             sockets.push(Socket::Clients, 0, 4, bytes_max),
             Err(Full(4)),
-            "an empty datagram takes room too"
+            "an empty datagram uses buffer space too"
         );
         assert_eq!(
             sockets.push(Socket::Peers, 100, 5, bytes_max),
             Ok(()),
             "the other socket has its own limit"
         );
+
         assert_eq!(sockets.pop(), Some(5));
         assert_eq!(sockets.pop(), Some(1));
         assert_eq!(
             sockets.push(Socket::Clients, 100, 6, bytes_max),
             Ok(()),
-            "reading makes room"
+            "reading frees buffer space"
         );
     }
 }

@@ -1,28 +1,27 @@
-//! The heading of a page.
+//! The page's heading.
 
 use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report};
 
-/// Information about a run that its recording does not contain.
+/// Facts about a run that aren't in its recording.
 #[derive(Clone, Debug)]
 pub struct About {
-    /// Heading of the page.
+    /// The page title.
     pub title: String,
-    /// Seed of the run, if it was drawn from one.
+    /// The seed that generated the run, if any.
     pub seed: Option<u64>,
-    /// Name of the verdict: `clean`, `safety`, `liveness`, `panic`, `undecided`.
+    /// `clean`, `safety`, `liveness`, `panic` or `undecided`.
     pub verdict: String,
-    /// The verdict as a sentence. If a run is not clean and no violation was recorded, the page
-    /// shows this text at the end of the run.
+    /// The verdict as a sentence, shown at the end of a failed run that recorded no violation.
     pub verdict_text: String,
-    /// The options that were drawn from the seed.
+    /// The options generated from the seed.
     pub draw: Vec<String>,
-    /// Command that replays the run.
+    /// The command that replays the run.
     pub command: String,
 }
 
 impl About {
-    /// Describes a run of the swarm, which `command` replays.
+    /// Describes a swarm run that `command` replays.
     pub fn of(simulation: &Simulation, case: &Case, report: &Report, command: String) -> Self {
         Self {
             title: format!("Run of seed {}", report.seed),

@@ -1,8 +1,7 @@
-//! Converts a recording into the JSON that the page's script reads.
+//! Converts a recording into JSON for the page's script.
 //!
-//! Times are nanoseconds of virtual time. JavaScript represents them exactly for runs of up to 104
-//! days. There are many datagrams and many equal texts, so each property of the datagrams is one
-//! array, and each text is stored once.
+//! Times are virtual nanoseconds, which JavaScript represents exactly for up to 104 days. To keep
+//! the page small, datagrams are stored by column and their descriptions are interned.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use hovercraft_core::consensus::Role;
 use r2p2::Instant;
 use r2p2::client::Class;
 use r2p2::server::Via;
-use r2p2::wire::{Header, MessageType};
+use r2p2::wire::MessageType;
 use serde_json::{Value, json};
 
 use super::about::About;
@@ -19,7 +18,7 @@ use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::{Datagram, Moment, Operation, Recording, outcome_name};
 
-/// Names of the possible outcomes of a datagram, in the order in which the page lists them.
+/// In display order.
 const FATES: [&str; 6] = [
     "delivered",
     "lost",
@@ -30,44 +29,30 @@ const FATES: [&str; 6] = [
 ];
 
 pub(super) fn of(recording: &Recording, about: &About) -> Value {
-    let raw = recording
-        .datagrams()
-        .any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw);
-    let gateway = recording
-        .datagrams()
-        .any(|datagram| datagram.to == Party::Gateway);
-    let mut aggregators: Vec<Party> = recording.datagrams().map(|datagram| datagram.to).collect();
-    aggregators.retain(|party| matches!(party, Party::Aggregator(_)));
-    aggregators.sort_unstable();
-    aggregators.dedup();
-    let nodes = (1..=recording.nodes).map(Party::Node);
-    let parties: Vec<Party> = nodes
-        .chain((0..recording.clients).map(Party::Client))
-        .chain(aggregators)
-        .chain(gateway.then_some(Party::Gateway))
-        .chain(raw.then_some(Party::Raw))
-        .collect();
+    let parties = parties(recording);
     let places: BTreeMap<Party, usize> = parties
         .iter()
         .enumerate()
         .map(|(place, party)| (*party, place))
         .collect();
+
     let mut moments: Vec<Value> = recording
         .moments()
         .map(|moment| moment_value(moment, &places))
         .collect();
-    let recorded = recording
+    let mut violation = recording
         .moments()
         .position(|moment| moment.what == EventKind::Violated);
     let is_clean = about.verdict == "clean";
-    if recorded.is_none() && !is_clean {
+    if violation.is_none() && !is_clean {
         let at = recording.end.as_nanos();
         let text = &about.verdict_text;
+        violation = Some(moments.len());
         moments.push(
             json!({ "at": at, "kind": "violation", "process": null, "text": text, "detail": text }),
         );
     }
-    let violation = recorded.or((!is_clean).then(|| moments.len() - 1));
+
     for (number, moment) in moments.iter_mut().enumerate() {
         moment["number"] = json!(number);
         moment["headline"] = match moment["kind"].as_str() {
@@ -75,14 +60,16 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
             _ => moment["what"].take(),
         };
     }
+
     let left_out = recording.left_out();
     let last = recording
         .datagrams()
-        .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent));
-    let last = last
+        .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent))
         .chain(recording.moments().map(|moment| moment.at))
         .max()
         .unwrap_or(recording.end);
+    let violation =
+        violation.map(|moment| json!({ "at": moments[moment]["at"], "moment": moment }));
     json!({
         "title": about.title,
         "what": if is_clean { about.draw.join(" · ") } else { about.verdict_text.clone() },
@@ -90,52 +77,86 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         "command": about.command,
         "draw": about.draw,
         "verdict": { "name": about.verdict, "text": about.verdict_text },
-        "violation": violation.map(|moment| json!({ "at": moments[moment]["at"], "moment": moment })),
+        "violation": violation,
         "end": recording.end.as_nanos(),
         "lastAt": last.as_nanos(),
         "leftOut": {
-            "datagrams": left_out.datagrams, "moments": left_out.moments, "operations": left_out.operations,
+    "datagrams": left_out.datagrams,
+    "moments": left_out.moments,
+    "operations": left_out.operations,
         },
         "nodes": recording.nodes,
         "processes": parties.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "fates": FATES,
         "operations": operations(recording, &places),
         "moments": moments,
-        // These are long. Coming last, they leave the rest readable in an editor.
+        // The bulky fields go last, so that the rest is easy to read in an editor.
         "kinds": kinds(recording).keys().collect::<Vec<_>>(),
         "datagrams": datagrams(recording, &places),
-        "texts": texts(recording).1,
+        "texts": summaries(recording).distinct,
     })
 }
 
-/// The kinds of datagrams that occur, numbered in alphabetical order.
+/// The parties that get a column, from left to right.
+fn parties(recording: &Recording) -> Vec<Party> {
+    let mut aggregators: Vec<Party> = recording.datagrams().map(|datagram| datagram.to).collect();
+    aggregators.retain(|party| matches!(party, Party::Aggregator(_)));
+    aggregators.sort_unstable();
+    aggregators.dedup();
+
+    let mut parties: Vec<Party> = (1..=recording.nodes)
+        .map(Party::Node)
+        .chain((0..recording.clients).map(Party::Client))
+        .chain(aggregators)
+        .collect();
+    if recording
+        .datagrams()
+        .any(|datagram| datagram.to == Party::Gateway)
+    {
+        parties.push(Party::Gateway);
+    }
+    if recording
+        .datagrams()
+        .any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw)
+    {
+        parties.push(Party::Raw);
+    }
+    parties
+}
+
+/// Numbers the datagram kinds that occur, in alphabetical order.
 fn kinds(recording: &Recording) -> BTreeMap<&'static str, usize> {
     let mut kinds: BTreeMap<&'static str, usize> = recording
         .datagrams()
         .map(|datagram| (datagram.kind, 0))
         .collect();
-    kinds
-        .values_mut()
-        .enumerate()
-        .for_each(|(number, kind)| *kind = number);
+    for (number, kind) in kinds.values_mut().enumerate() {
+        *kind = number;
+    }
     kinds
 }
 
-/// Returns for each datagram the index of its description, and the list of distinct descriptions.
-fn texts(recording: &Recording) -> (Vec<usize>, Vec<String>) {
+/// Interned datagram descriptions.
+struct Summaries {
+    distinct: Vec<String>,
+    /// For each datagram, an index into `distinct`.
+    indices: Vec<usize>,
+}
+
+fn summaries(recording: &Recording) -> Summaries {
     let mut known: BTreeMap<String, usize> = BTreeMap::new();
-    let mut texts = Vec::new();
-    let numbers = recording
-        .datagrams()
-        .map(|datagram| {
-            let text = recording.summary(datagram);
-            *known.entry(text).or_insert_with_key(|text| {
-                texts.push(text.clone());
-                texts.len() - 1
-            })
-        })
-        .collect();
-    (numbers, texts)
+    let mut distinct = Vec::new();
+    let mut indices = Vec::new();
+    for datagram in recording.datagrams() {
+        let index = known
+            .entry(recording.summary(datagram))
+            .or_insert_with_key(|text| {
+                distinct.push(text.clone());
+                distinct.len() - 1
+            });
+        indices.push(*index);
+    }
+    Summaries { distinct, indices }
 }
 
 fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
@@ -143,6 +164,7 @@ fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
     let column =
         |of: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(of).collect::<Vec<_>>();
     let fate = |datagram: &Datagram| FATES.iter().position(|name| *name == datagram.fate.name());
+
     json!({
         "id": column(&|datagram| json!(datagram.id)),
         "sent": column(&|datagram| json!(datagram.sent.as_nanos())),
@@ -156,12 +178,17 @@ fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
         "group": column(&|datagram| json!(u8::from(datagram.via == Via::Group))),
         "corrupted": column(&|datagram| json!(u8::from(datagram.corrupted))),
         "copyOf": column(&|datagram| json!(datagram.copy_of.unwrap_or(0))),
-        "text": texts(recording).0,
+        "text": summaries(recording).indices,
     })
 }
 
 fn moment_value(moment: &Moment, places: &BTreeMap<Party, usize>) -> Value {
-    let mut value = json!({ "at": moment.at.as_nanos(), "what": moment.what.to_string(), "text": moment.to_string(), "detail": moment.detail });
+    let mut value = json!({
+        "at": moment.at.as_nanos(),
+        "what": moment.what.to_string(),
+        "text": moment.to_string(),
+        "detail": moment.detail,
+    });
     let (kind, node) = match moment.what {
         EventKind::Started(id) => ("started", Some(id)),
         EventKind::Killed(id) => ("killed", Some(id)),
@@ -178,20 +205,15 @@ fn moment_value(moment: &Moment, places: &BTreeMap<Party, usize>) -> Value {
             ("role", Some(id))
         }
         EventKind::Gateway(what) => (what, None),
-        EventKind::Disk(id, fault) => (
-            if fault.is_some() {
-                "disk"
-            } else {
-                "disk works"
-            },
-            Some(id),
-        ),
+        EventKind::Disk(id, Some(_)) => ("disk", Some(id)),
+        EventKind::Disk(id, None) => ("disk works", Some(id)),
         EventKind::Violated => ("violation", None),
         EventKind::Blocked { .. } | EventKind::Healed | EventKind::NetworkChanged => {
             ("network", None)
         }
         _ => ("other", None),
     };
+
     value["kind"] = json!(kind);
     value["process"] = json!(node.and_then(|id| places.get(&Party::Node(id))));
     value
@@ -203,8 +225,18 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
         .operations()
         .enumerate()
         .map(|(number, operation)| {
-            let Operation { client, ticket, class, call, end, .. } = operation;
+            let Operation {
+                client,
+                ticket,
+                class,
+                call,
+                end,
+                ..
+            } = operation;
             let completion = end.as_ref().map(|(_, completion)| completion);
+            let outcome = completion.map_or("open", |completion| outcome_name(&completion.outcome));
+            let description = completion.map(|completion| recording.outcome(completion));
+
             json!({
                 "number": number,
                 "process": places[&Party::Client(*client)],
@@ -213,8 +245,8 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
                 "call": call.as_nanos(),
                 "end": end.as_ref().map(|(at, _)| at.as_nanos()),
                 "asks": recording.request(operation),
-                "outcome": completion.map_or("open", |completion| outcome_name(&completion.outcome)),
-                "says": completion.map(|completion| recording.outcome(completion)).unwrap_or_default(),
+                "outcome": outcome,
+                "says": description.unwrap_or_default(),
                 "index": completion.and_then(|completion| completion.entry_index),
                 "attempts": completion.map(|completion| completion.attempts),
                 "key": keys[number],
@@ -223,51 +255,71 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
         .collect()
 }
 
-/// Returns for each operation its session and seq as text. They come from the client's first
-/// request with that body which no earlier operation has claimed. The text is empty if there is no
-/// such request, and for clients without sessions.
+/// The first transmission of an operation in a session.
+struct SentRequest<'a> {
+    at: Instant,
+    body: &'a [u8],
+    session: u64,
+    seq: u64,
+}
+
+/// Labels each operation with the session and seq of the client's first unclaimed request with the
+/// same body. The label is empty if there is none, or if the client is sessionless.
 fn keys(recording: &Recording) -> Vec<String> {
-    let mut requests: BTreeMap<usize, Vec<(_, _, _)>> = BTreeMap::new();
-    for datagram in recording.datagrams() {
-        let (Party::Client(client), "request") = (datagram.from, datagram.kind) else {
-            continue;
-        };
-        for (header, body) in bundles::operations(&datagram.packet) {
-            let Header {
-                kind: MessageType::Request,
-                first: true,
-                extensions,
-                ..
-            } = header
-            else {
-                continue;
-            };
-            let Some(session) = extensions.session.filter(|session| session.client != 0) else {
-                continue;
-            };
-            let known = requests.entry(client).or_default();
-            if known
-                .iter()
-                .all(|(.., name)| *name != (session.client, session.seq))
-            {
-                known.push((datagram.sent, body, (session.client, session.seq)));
-            }
-        }
-    }
+    let mut unclaimed = requests_by_client(recording);
     recording
         .operations()
         .map(|operation| {
-            let Some(known) = requests.get_mut(&operation.client) else {
+            let Some(requests) = unclaimed.get_mut(&operation.client) else {
                 return String::new();
             };
-            let fits = |(sent, body, _): &(Instant, &[u8], _)| {
-                *sent >= operation.call && operation.body.starts_with(body)
-            };
-            let Some(at) = known.iter().position(fits) else {
+            let Some(position) = requests.iter().position(|request| {
+                request.at >= operation.call && operation.body.starts_with(request.body)
+            }) else {
                 return String::new();
             };
-            let (.., (client, seq)) = known.remove(at);
-            format!("session {client} seq {seq}")
+
+            let SentRequest { session, seq, .. } = requests.remove(position);
+            format!("session {session} seq {seq}")
         })
         .collect()
+}
+
+fn requests_by_client(recording: &Recording) -> BTreeMap<usize, Vec<SentRequest<'_>>> {
+    let mut by_client: BTreeMap<usize, Vec<SentRequest<'_>>> = BTreeMap::new();
+    for datagram in recording.datagrams() {
+        let Party::Client(client) = datagram.from else {
+            continue;
+        };
+        if datagram.kind != "request" {
+            continue;
+        }
+
+        for (header, body) in bundles::operations(&datagram.packet) {
+            if header.kind != MessageType::Request || !header.first {
+                continue;
+            }
+            let Some(session) = header
+                .extensions
+                .session
+                .filter(|session| session.client != 0)
+            else {
+                continue;
+            };
+
+            let requests = by_client.entry(client).or_default();
+            let is_retransmission = requests
+                .iter()
+                .any(|request| request.session == session.client && request.seq == session.seq);
+            if !is_retransmission {
+                requests.push(SentRequest {
+                    at: datagram.sent,
+                    body,
+                    session: session.client,
+                    seq: session.seq,
+                });
+            }
+        }
+    }
+    by_client
 }

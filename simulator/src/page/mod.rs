@@ -1,18 +1,16 @@
-//! Renders a recorded run as one HTML page: a space-time diagram with a column for each process and
-//! time running downwards.
+//! Renders a recorded run as an HTML space-time diagram, with one column per process and time
+//! running downwards.
 //!
-//! The page is a single file without external resources. It can be opened from disk, attached to a
-//! report, and still be read in years. Its address contains the view and the filters
-//! (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so a view can be shared as a link.
+//! The page is self-contained, so it can be opened from disk or attached to a report, and will
+//! still work years later. The view and filters are kept in the URL fragment
+//! (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so they can be shared as a link. Only
+//! the visible part is rendered, which keeps large runs responsive.
 //!
-//! | file | contents |
+//! | File | Contents |
 //! |---|---|
 //! | `page.html`, `page.css` | layout and style |
 //! | `script/` | drawing, filters and details |
-//! | `data.rs` | converts the recording into the JSON that the script reads |
-//!
-//! The script draws only what is in view, so that runs with many thousands of datagrams stay
-//! responsive.
+//! | `data.rs` | the recording as JSON, for the script |
 
 mod about;
 mod data;
@@ -22,7 +20,7 @@ use serde_json::Value;
 pub use self::about::About;
 use crate::recording::Recording;
 
-/// The script of the page. Its files share one scope, and run in this order.
+/// The script files share one scope and run in this order.
 const SCRIPT: &str = concat!(
     "'use strict';\n(() => {\n",
     include_str!("script/model.js"),
@@ -33,7 +31,7 @@ const SCRIPT: &str = concat!(
     "})();"
 );
 
-/// Returns the page as HTML.
+/// Renders the page.
 pub fn page(recording: &Recording, about: &About) -> String {
     fill(
         include_str!("page.html"),
@@ -46,19 +44,21 @@ pub fn page(recording: &Recording, about: &About) -> String {
     )
 }
 
-/// Replaces every `{{name}}` of the template. Inserted values are not searched for further names.
+/// Substitutes each `{{name}}` in `template`, without expanding the inserted values.
 fn fill(template: &str, values: &[(&str, &str)]) -> String {
-    let mut page = String::with_capacity(
-        template.len() + values.iter().map(|(_, value)| value.len()).sum::<usize>(),
-    );
+    let values_len: usize = values.iter().map(|(_, value)| value.len()).sum();
+    let mut page = String::with_capacity(template.len() + values_len);
+
     let mut rest = template;
-    while let Some((before, (name, after))) = rest
-        .split_once("{{")
-        .and_then(|(before, after)| Some((before, after.split_once("}}")?)))
+    while let Some((before, tail)) = rest.split_once("{{")
+        && let Some((name, after)) = tail.split_once("}}")
     {
+        let (_, value) = values
+            .iter()
+            .find(|(known, _)| *known == name)
+            .expect("every name in the template has a value");
         page.push_str(before);
-        let value = values.iter().find(|(known, _)| *known == name);
-        page.push_str(value.expect("every name in the template has a value").1);
+        page.push_str(value);
         rest = after;
     }
     page + rest
@@ -71,8 +71,7 @@ fn escape_html(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-/// Escapes JSON for use inside a script element. `<` occurs only in strings, where JSON allows an
-/// escape sequence for it.
+/// Escapes JSON for a `<script>` element. `<` can only occur in strings, where an escape is valid.
 fn escape_script(data: &Value) -> String {
     data.to_string().replace('<', "\\u003c")
 }
@@ -121,6 +120,7 @@ mod tests {
             &Recording::new(crate::recording::RecordingConfig::default(), 1, 0),
             &about,
         );
+
         for loads in [
             "http://",
             "https://",

@@ -7,12 +7,12 @@ use r2p2::{Address, Instant};
 use crate::event::Fate;
 use crate::flight::Party;
 
-/// A datagram on its way to one receiver, with its fate.
+/// A datagram sent to one receiver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Datagram {
-    /// Number of the datagram in the run, from 1. Copies are counted too.
+    /// Sequence number within the run, starting at 1 and including duplicates.
     pub id: u64,
-    /// Time at which the datagram was sent.
+    /// When it was sent.
     pub sent: Instant,
     /// Sender.
     pub from: Party,
@@ -20,18 +20,18 @@ pub struct Datagram {
     pub to: Party,
     /// Source address.
     pub source: Address,
-    /// Destination address. For a multicast this is the receiver's own address.
+    /// Destination address; for a multicast, the receiver's own.
     pub destination: Address,
-    /// Whether the datagram was sent by unicast or to a multicast group.
+    /// Unicast or multicast.
     pub via: Via,
-    /// Kind of the datagram; see [`Flight::what`](crate::Flight::what).
+    /// See [`Flight::what`](crate::Flight::what).
     pub kind: &'static str,
-    /// The UDP payload in plaintext, without its seal (encryption and authentication).
+    /// The plaintext UDP payload, without its seal.
     pub packet: Bytes,
-    /// Whether one bit was flipped on the way.
+    /// Whether a bit was flipped in transit.
     pub corrupted: bool,
-    /// For a copy that the network made: the id of the original.
+    /// The original's id, if this is a duplicate.
     pub copy_of: Option<u64>,
-    /// Whether the datagram was delivered, and if not, why.
+    /// What happened to it.
     pub fate: Fate,
 }

@@ -1,10 +1,8 @@
-//! Recording of a run: every datagram with its fate, every event of a process, every operation of
-//! every client.
+//! Records the datagrams, process events and client operations of a run.
 //!
-//! A [`World`](crate::World) records if its configuration says so. Recording only observes, so a
-//! run is the same with and without it. Everything is bounded. The oldest records are dropped
-//! first, because the interesting part of a failed run is its end. Dropped records are counted
-//! ([`LeftOut`]).
+//! Recording is enabled in a [`World`](crate::World)'s configuration and never affects the run.
+//! When a limit is reached, the oldest records are evicted and counted in [`LeftOut`], because the
+//! interesting part of a failed run is its end.
 
 mod datagram;
 mod operation;
@@ -26,16 +24,16 @@ pub use summary::summary;
 use crate::event::{Event, EventKind};
 use crate::flight::{Flight, Party};
 
-/// Limits of a recording, and functions that describe request and reply bodies.
+/// Configures a recording's limits and how it describes bodies.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordingConfig {
-    /// Maximum number of datagrams kept.
+    /// How many datagrams to keep.
     pub datagrams_max: usize,
-    /// Maximum number of events kept, and maximum number of operations kept.
+    /// How many events to keep, and separately how many operations.
     pub moments_max: usize,
-    /// Describes the body of a request in a few words.
+    /// Briefly describes a request body.
     pub request: fn(&[u8]) -> String,
-    /// Describes the body of a successful reply in a few words.
+    /// Briefly describes the body of a successful reply.
     pub reply: fn(&[u8]) -> String,
 }
 
@@ -54,37 +52,37 @@ impl Default for RecordingConfig {
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
     config: RecordingConfig,
-    /// Number of nodes. Their ids start at 1.
+    /// Node count. Ids start at 1.
     pub nodes: u16,
-    /// Number of clients. Their numbers start at 0.
+    /// Client count. Numbers start at 0.
     pub clients: usize,
-    /// Time at which the recording ends.
+    /// When the recording ends.
     pub end: Instant,
     datagrams: VecDeque<Datagram>,
     moments: VecDeque<Moment>,
     operations: VecDeque<Operation>,
-    /// Pending operations, each with its number in the run, counted from 0.
+    /// Maps a pending operation's client and ticket to its position in the whole run.
     open: BTreeMap<(usize, Ticket), u64>,
     left_out: LeftOut,
 }
 
-/// Number of records that were dropped because a limit was reached.
+/// Counts of the records evicted from a recording.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LeftOut {
-    /// Number of datagrams that were dropped from the recording.
+    /// Evicted datagrams.
     pub datagrams: u64,
-    /// Number of events (`Moment`s) that were dropped from the recording.
+    /// Evicted events.
     pub moments: u64,
-    /// Number of operations that were dropped from the recording.
+    /// Evicted operations.
     pub operations: u64,
 }
 
-/// An event that is not about a datagram or a client's operation.
+/// An event that concerns neither a datagram nor an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moment {
-    /// Time of the event.
+    /// When it happened.
     pub at: Instant,
-    /// The event.
+    /// What happened.
     pub what: EventKind,
     /// Further details; may be empty.
     pub detail: String,
@@ -101,23 +99,22 @@ impl Recording {
         }
     }
 
-    /// Datagrams in the order of sending. A multicast appears once for each receiver.
+    /// Datagrams in the order sent. A multicast appears once per receiver.
     pub fn datagrams(&self) -> impl Iterator<Item = &Datagram> {
         self.datagrams.iter()
     }
 
-    /// Returns the events that are not about datagrams or operations, in the order in which they
-    /// happened.
+    /// Other events, in chronological order.
     pub fn moments(&self) -> impl Iterator<Item = &Moment> {
         self.moments.iter()
     }
 
-    /// Operations in the order of invocation.
+    /// Operations in the order invoked.
     pub fn operations(&self) -> impl Iterator<Item = &Operation> {
         self.operations.iter()
     }
 
-    /// How many records were dropped.
+    /// How many records were evicted.
     pub fn left_out(&self) -> LeftOut {
         self.left_out
     }
@@ -127,26 +124,26 @@ impl Recording {
         summary(&datagram.packet, self.config.request, self.config.reply)
     }
 
-    /// Describes the request of an operation.
+    /// Describes an operation's request.
     pub fn request(&self, operation: &Operation) -> String {
         (self.config.request)(&operation.body)
     }
 
-    /// Describes the outcome of an operation.
+    /// Describes an operation's outcome.
     pub fn outcome(&self, completion: &Completion) -> String {
         operation::outcome(&completion.outcome, self.config.reply)
     }
 
-    /// Records that a datagram is sent to one receiver. Its id must be one more than the id
-    /// recorded before.
+    /// Records a datagram sent to one receiver. Ids must be consecutive.
     pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [Address; 2], how: Sent) {
         debug_assert!(
             self.datagrams.back().is_none_or(|last| last.id + 1 == id),
-            "ids are consecutive, so that the position follows from the id"
+            "datagram ids must be consecutive, because they serve as indices"
         );
-        if make_room(&mut self.datagrams, self.config.datagrams_max) {
+        if evict_if_full(&mut self.datagrams, self.config.datagrams_max) {
             self.left_out.datagrams += 1;
         }
+
         let [source, destination] = addresses;
         self.datagrams.push_back(Datagram {
             id,
@@ -164,16 +161,21 @@ impl Recording {
         });
     }
 
-    /// Records an event. The fate of a datagram is stored with the datagram.
+    /// Records an event, or updates a datagram's fate.
     pub fn happened(&mut self, event: Event, detail: impl FnOnce() -> String) {
         let Event { at, what } = event;
         self.end = self.end.max(at);
-        let (id, fate) = match what {
-            EventKind::Datagram { id, fate, .. } => (id, fate),
-            EventKind::Invoked { .. } | EventKind::Ended { .. } => return,
-            EventKind::Blocked { from, to, .. } if self.blocked_more(at, from, to) => return,
+
+        match what {
+            EventKind::Datagram { id, fate, .. } => {
+                if let Some(datagram) = self.datagram_mut(id) {
+                    datagram.fate = fate;
+                }
+            }
+            EventKind::Invoked { .. } | EventKind::Ended { .. } => {}
+            EventKind::Blocked { from, to, .. } if self.merge_blocked(at, from, to) => {}
             _ => {
-                if make_room(&mut self.moments, self.config.moments_max) {
+                if evict_if_full(&mut self.moments, self.config.moments_max) {
                     self.left_out.moments += 1;
                 }
                 self.moments.push_back(Moment {
@@ -181,49 +183,46 @@ impl Recording {
                     what,
                     detail: detail(),
                 });
-                return;
             }
+        }
+    }
+
+    fn datagram_mut(&mut self, id: u64) -> Option<&mut Datagram> {
+        let first = self.datagrams.front()?.id;
+        let index = usize::try_from(id.checked_sub(first)?).ok()?;
+        self.datagrams.get_mut(index)
+    }
+
+    /// Tries to merge a blocked pair into a simultaneous `Blocked` event, so that a whole partition
+    /// shows up as one event.
+    fn merge_blocked(&mut self, at: Instant, from: Party, to: Party) -> bool {
+        const LISTED_MAX: usize = 60;
+
+        let Some(last) = self.moments.back_mut().filter(|last| last.at == at) else {
+            return false;
         };
-        let first = self.datagrams.front().map_or(0, |datagram| datagram.id);
-        let at = id
-            .checked_sub(first)
-            .and_then(|at| usize::try_from(at).ok());
-        if let Some(datagram) = at.and_then(|at| self.datagrams.get_mut(at)) {
-            datagram.fate = fate;
+        let EventKind::Blocked {
+            from: first_from,
+            to: first_to,
+            more,
+        } = &mut last.what
+        else {
+            return false;
+        };
+
+        if *more == 0 {
+            last.detail = format!("{first_from}→{first_to}");
         }
+        *more += 1;
+        match (*more).cmp(&LISTED_MAX) {
+            Ordering::Less => last.detail.push_str(&format!(", {from}→{to}")),
+            Ordering::Equal => last.detail.push_str(", …"),
+            Ordering::Greater => {}
+        }
+        true
     }
 
-    /// Merges a blocked pair into the last event, if that event blocks a pair at the same time. A
-    /// whole partition thus becomes one event. Returns whether the pair was merged.
-    fn blocked_more(&mut self, at: Instant, from: Party, to: Party) -> bool {
-        const TOLD: usize = 60;
-        match self.moments.back_mut() {
-            Some(Moment {
-                at: then,
-                what:
-                    EventKind::Blocked {
-                        from: first,
-                        to: second,
-                        more,
-                    },
-                detail,
-            }) if *then == at => {
-                if *more == 0 {
-                    *detail = format!("{first}→{second}");
-                }
-                *more += 1;
-                match (*more).cmp(&TOLD) {
-                    Ordering::Less => detail.push_str(&format!(", {from}→{to}")),
-                    Ordering::Equal => detail.push_str(", …"),
-                    Ordering::Greater => {}
-                }
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// Records that a client invokes an operation.
+    /// Records the invocation of an operation.
     pub fn invoked(
         &mut self,
         at: Instant,
@@ -232,13 +231,12 @@ impl Recording {
         class: Class,
         body: Bytes,
     ) {
-        if make_room(&mut self.operations, self.config.moments_max) {
+        if evict_if_full(&mut self.operations, self.config.moments_max) {
             self.left_out.operations += 1;
         }
-        self.open.insert(
-            (client, ticket),
-            self.left_out.operations + self.operations.len() as u64,
-        );
+
+        let number = self.left_out.operations + self.operations.len() as u64;
+        self.open.insert((client, ticket), number);
         self.operations.push_back(Operation {
             client,
             ticket,
@@ -249,44 +247,43 @@ impl Recording {
         });
     }
 
-    /// Records that an operation ends.
+    /// Records the completion of an operation.
     pub fn ended(&mut self, at: Instant, client: usize, completion: &Completion) {
-        let number = self.open.remove(&(client, completion.ticket));
-        let place = number
-            .and_then(|number| usize::try_from(number.checked_sub(self.left_out.operations)?).ok());
-        if let Some(operation) = place.and_then(|place| self.operations.get_mut(place)) {
+        if let Some(number) = self.open.remove(&(client, completion.ticket))
+            && let Some(index) = number.checked_sub(self.left_out.operations)
+            && let Ok(index) = usize::try_from(index)
+            && let Some(operation) = self.operations.get_mut(index)
+        {
             operation.end = Some((at, completion.clone()));
         }
     }
 }
 
-/// Changes that the network made to a datagram when it was sent.
+/// What the network did to a datagram as it was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sent {
-    /// Whether one bit was flipped.
+    /// Whether a bit was flipped.
     pub corrupted: bool,
-    /// The id of the original, if this is a copy made by the network.
+    /// The original's id, if this is a duplicate.
     pub copy_of: Option<u64>,
 }
 
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.what)?;
-        if self.detail.is_empty() {
-            Ok(())
-        } else {
-            write!(f, ": {}", self.detail)
+        if !self.detail.is_empty() {
+            write!(f, ": {}", self.detail)?;
         }
+        Ok(())
     }
 }
 
-/// Removes the oldest element if the limit is reached. Returns whether it removed one.
-fn make_room<T>(kept: &mut VecDeque<T>, most: usize) -> bool {
-    kept.len() >= most.max(1) && kept.pop_front().is_some()
+/// Returns whether the oldest record was evicted.
+fn evict_if_full<T>(records: &mut VecDeque<T>, max: usize) -> bool {
+    records.len() >= max.max(1) && records.pop_front().is_some()
 }
 
-/// Formats the first bytes in hexadecimal. This is the default for services that cannot describe
-/// their requests and replies.
+/// The fallback description of a body: its first bytes in hex.
 fn hexadecimal(bytes: &[u8]) -> String {
     const SHOWN: usize = 16;
     let mut text: String = bytes

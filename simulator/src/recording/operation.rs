@@ -4,25 +4,24 @@ use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::client::{Class, Completion, NotExecuted, Outcome, Ticket};
 
-/// Request and outcome of one operation.
+/// An operation's request and outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// Number of the client.
+    /// The client's number.
     pub client: usize,
     /// The client's handle for the operation.
     pub ticket: Ticket,
-    /// Whether the client considers the operation a read or a write.
+    /// Read or write, according to the client.
     pub class: Class,
     /// Request body.
     pub body: Bytes,
-    /// Time of the invocation.
+    /// When it was invoked.
     pub call: Instant,
-    /// Time and kind of the outcome. `None` if the operation was pending when the recording ended.
+    /// When and how it completed, unless it was still pending.
     pub end: Option<(Instant, Completion)>,
 }
 
-/// Returns the name of an outcome: `ok`, `not executed`, `unknown`, `expired`, `cluster replaced`,
-/// `too large`, `reply gone`, `service error`.
+/// A short name for an outcome, such as `ok` or `not executed`.
 pub fn outcome_name(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Ok(_) => "ok",
@@ -36,7 +35,6 @@ pub fn outcome_name(outcome: &Outcome) -> &'static str {
     }
 }
 
-/// Describes an outcome in a few words.
 pub(super) fn outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
     match outcome {
         Outcome::Ok(body) => reply(body),

@@ -5,11 +5,11 @@ use std::fmt::Write;
 use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, Refusal};
 use r2p2::Digest;
-use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatus};
+use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatus, Sack};
 
 use crate::{bundles, flight};
 
-/// Describes a datagram. Never fails: a malformed datagram is described as such.
+/// Describes a datagram, even a malformed one.
 pub fn summary(
     datagram: &Bytes,
     request: fn(&[u8]) -> String,
@@ -23,15 +23,14 @@ pub fn summary(
         Ok(header) => header,
         Err(error) => return format!("malformed: {error}"),
     };
+
     let body = packet.payload();
     match header.kind {
         _ if Items::of_packet(&header, body).is_some() => {
-            let alone = bundles::packets(datagram.clone());
+            let singles = bundles::packets(datagram.clone());
+            let summaries = singles.iter().map(|packet| summary(packet, request, reply));
             let count = header.extensions.bundle.unwrap_or_default();
-            format!(
-                "bundle of {count}: {}",
-                list(alone.iter().map(|packet| summary(packet, request, reply)))
-            )
+            format!("bundle of {count}: {}", list(summaries))
         }
         MessageType::RaftMessage if header.first && header.last => {
             match flight::message(datagram) {
@@ -42,49 +41,10 @@ pub fn summary(
         MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage => {
             header.to_string()
         }
-        MessageType::Request => {
-            let session = header.extensions.session;
-            let asks = match session {
-                _ if header.extensions.admin => "admin".to_owned(),
-                Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
-                Some(session) if session.client == 0 => "open a session".to_owned(),
-                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Sack::LEN_MIN => {
-                    "sack".to_owned()
-                }
-                Some(session) if session.seq == 0 => "update the session".to_owned(),
-                _ if header.first => request(body),
-                _ => format!("packet {}", header.order),
-            };
-            format!("{asks}{}", about(&header))
-        }
-        MessageType::Response => {
-            let says = match header.extensions.status {
-                _ if !header.first => format!("packet {}", header.order),
-                None if header
-                    .extensions
-                    .session
-                    .is_some_and(|session| session.client == 0) =>
-                {
-                    "session opened".to_owned()
-                }
-                None if header
-                    .extensions
-                    .session
-                    .is_some_and(|session| session.seq == 0) =>
-                {
-                    "updated".to_owned()
-                }
-                None => reply(body),
-                Some(ReplyStatus::ServiceError) => {
-                    format!("service error: {}", String::from_utf8_lossy(body))
-                }
-                Some(ReplyStatus::Refused) => format!("refused: {}", String::from_utf8_lossy(body)),
-                Some(status) => status.to_string().to_lowercase(),
-            };
-            format!("{says}{}", about(&header))
-        }
+        MessageType::Request => request_summary(&header, body, request) + &header_fields(&header),
+        MessageType::Response => response_summary(&header, body, reply) + &header_fields(&header),
         MessageType::Feedback if matches!(Nodes::of(&packet), Ok(Some(_))) => {
-            "names the members".to_owned()
+            "lists the members".to_owned()
         }
         MessageType::Feedback if body.len() > Feedback::LEN => {
             format!("{} requests are answered", body.len() / Feedback::LEN)
@@ -93,21 +53,51 @@ pub fn summary(
             Ok(feedback) => feedback.to_string(),
             Err(error) => format!("malformed: {error}"),
         },
-        MessageType::Ack => format!("send the other packets of rid {}", header.rid),
+        MessageType::Ack => format!("send the remaining packets of rid {}", header.rid),
         MessageType::Event => match header.extensions.session {
-            Some(session) if session.seq == 0 => "probe for missing messages".to_owned(),
-            Some(session) => format!("message {} of the service", session.seq),
+            Some(session) if session.seq == 0 => "probe for missing events".to_owned(),
+            Some(session) => format!("event {}", session.seq),
             None => header.to_string(),
         },
         MessageType::Drop => format!("rid {} refused", header.rid),
     }
 }
 
-/// Describes session, rid and entry index, as far as the header has them. For a message of several
-/// packets, it also says whether this is the first.
-fn about(header: &Header) -> String {
+fn request_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String) -> String {
+    match header.extensions.session {
+        _ if header.extensions.admin => "admin".to_owned(),
+        Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
+        Some(session) if session.client == 0 => "open a session".to_owned(),
+        Some(session) if session.seq == 0 && body.len() >= Sack::LEN_MIN => "sack".to_owned(),
+        Some(session) if session.seq == 0 => "update the session".to_owned(),
+        _ if header.first => describe(body),
+        _ => format!("packet {}", header.order),
+    }
+}
+
+fn response_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String) -> String {
+    if !header.first {
+        return format!("packet {}", header.order);
+    }
+
+    match header.extensions.status {
+        None => match header.extensions.session {
+            Some(session) if session.client == 0 => "session opened".to_owned(),
+            Some(session) if session.seq == 0 => "updated".to_owned(),
+            _ => describe(body),
+        },
+        Some(ReplyStatus::ServiceError) => {
+            format!("service error: {}", String::from_utf8_lossy(body))
+        }
+        Some(ReplyStatus::Refused) => format!("refused: {}", String::from_utf8_lossy(body)),
+        Some(status) => status.to_string().to_lowercase(),
+    }
+}
+
+/// Formats the session, rid, entry index and fragment position, where present.
+fn header_fields(header: &Header) -> String {
     let mut text = String::new();
-    // Writing to a string does not fail.
+    // Writing to a `String` can't fail.
     if let Some(session) = header.extensions.session {
         _ = write!(text, " · session {} seq {}", session.client, session.seq);
     }
@@ -115,13 +105,11 @@ fn about(header: &Header) -> String {
     if let Some(index) = header.extensions.entry_index {
         _ = write!(text, " · index {index}");
     }
-    if !(header.first && header.last) {
-        let count = if header.first {
-            format!("first of {}", header.order)
-        } else {
-            "later packet".to_owned()
-        };
-        _ = write!(text, " · {count}");
+
+    if !header.first {
+        text.push_str(" · later packet");
+    } else if !header.last {
+        _ = write!(text, " · first of {}", header.order);
     }
     text
 }
@@ -137,14 +125,10 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
                 1 => format!("entry {last}"),
                 _ => format!("entries {}–{last}", prev + 1),
             };
-            let under = if append.arm == 0 {
-                String::new()
-            } else {
-                format!(", arm id {:08x}", append.arm >> 32)
-            };
+            let arm = arm_suffix(append.arm);
             let prev_term = append.prev_term;
             let commit = append.commit;
-            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}")
+            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{arm}")
         }
         Message::AppendAck(ack) => acknowledgement(term, ack),
         Message::Heartbeat(heartbeat) => format!(
@@ -180,7 +164,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             format!("term {term}{round}{query}")
         }
         Message::Vote(vote) => {
-            let asks = if vote.pre {
+            let kind = if vote.pre {
                 "pre-vote request for"
             } else {
                 "vote request for"
@@ -191,18 +175,14 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
                 ""
             };
             format!(
-                "{asks} term {term}: last entry {} of term {}, commit {}{transfer}",
+                "{kind} term {term}: last entry {} of term {}, commit {}{transfer}",
                 vote.last, vote.last_term, vote.commit
             )
         }
         Message::VoteReply(reply) => {
-            let says = match (reply.pre, reply.reject) {
-                (true, false) => "pre-vote granted",
-                (true, true) => "pre-vote refused",
-                (false, false) => "vote granted",
-                (false, true) => "vote refused",
-            };
-            format!("{says} for term {term}, commit {}", reply.commit)
+            let kind = if reply.pre { "pre-vote" } else { "vote" };
+            let result = if reply.reject { "refused" } else { "granted" };
+            format!("{kind} {result} for term {term}, commit {}", reply.commit)
         }
         Message::TimeoutNow => format!("term {term}: start an election now"),
         Message::Fetch(fetch) => {
@@ -252,12 +232,12 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
                 fetch.count, fetch.first
             )
         }
-        Message::SnapshotChunk(said) => {
-            let number = said.chunk.number + 1;
-            let chunks = said.info.chunks();
+        Message::SnapshotChunk(message) => {
+            let number = message.chunk.number + 1;
+            let chunks = message.info.chunks();
             format!(
                 "chunk {number} of {chunks} of the snapshot at index {}, term {}",
-                said.info.index, said.info.term
+                message.info.index, message.info.term
             )
         }
         Message::SnapshotMissing(missing) if missing.soon => {
@@ -288,20 +268,19 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             )
         }
         Message::Armed(armed) => format!("term {term}: armed with arm id {:08x}", armed.arm >> 32),
-        Message::AggCommit(said) => {
-            let members = said.members.iter();
-            let each = members.map(|of| {
-                format!(
-                    "{} match {} applied {}",
-                    of.id.node(),
-                    of.matched,
-                    of.applied
-                )
-            });
+        Message::AggCommit(message) => {
+            let members: Vec<String> = message
+                .members
+                .iter()
+                .map(|member| {
+                    let node = member.id.node();
+                    format!("{node} match {} applied {}", member.matched, member.applied)
+                })
+                .collect();
             format!(
                 "term {term}: commit {} ({})",
-                said.commit,
-                each.collect::<Vec<_>>().join(", ")
+                message.commit,
+                members.join(", ")
             )
         }
         Message::Probe(padding) | Message::Probed(padding) => format!("{padding} bytes of padding"),
@@ -335,23 +314,26 @@ fn acknowledgement(term: u64, ack: &AppendAck) -> String {
         arm,
         ..
     } = ack;
-    let says = match reject {
+    let result = match reject {
         Some(reject) => format!(
             "rejects {}, try {} of term {}",
             reject.index, reject.hint, reject.hint_term
         ),
         None => format!("match {matched}"),
     };
-    let replies = if *heartbeat { " (heartbeat)" } else { "" };
-    let under = if *arm == 0 {
-        String::new()
-    } else {
-        format!(", arm id {:08x}", arm >> 32)
-    };
-    format!("term {term}: {says}, commit {commit}, applied {applied}{replies}{under}")
+    let heartbeat = if *heartbeat { " (heartbeat)" } else { "" };
+    let arm = arm_suffix(*arm);
+    format!("term {term}: {result}, commit {commit}, applied {applied}{heartbeat}{arm}")
 }
 
-/// The first 32 bits of a request's identity, which is enough to tell requests apart.
+fn arm_suffix(arm: u64) -> String {
+    match arm {
+        0 => String::new(),
+        _ => format!(", arm id {:08x}", arm >> 32),
+    }
+}
+
+/// Abbreviates an identity to 32 bits, which is enough to tell requests apart.
 fn identity(identity: Digest) -> String {
     format!("{:08x}", identity.0 >> 96)
 }

@@ -5,10 +5,10 @@ use r2p2::server::Via;
 
 use super::*;
 
-fn config(most: usize) -> RecordingConfig {
+fn config(max: usize) -> RecordingConfig {
     RecordingConfig {
-        datagrams_max: most,
-        moments_max: most,
+        datagrams_max: max,
+        moments_max: max,
         ..RecordingConfig::default()
     }
 }
@@ -63,6 +63,7 @@ fn each_datagram_gets_its_fate() {
     }
     happen(&mut recording, 20, ends(2, Fate::Delivered(at(20))));
     happen(&mut recording, 30, ends(1, Fate::Lost(at(30))));
+
     let fates: Vec<Fate> = recording
         .datagrams()
         .map(|datagram| datagram.fate)
@@ -87,7 +88,8 @@ fn the_oldest_records_are_dropped_first_and_counted() {
         happen(&mut recording, id, EventKind::Killed(id as u16));
         recording.invoked(at(id), 0, Ticket(id), Class::Write, Bytes::new());
     }
-    // Records that are gone must not be mistaken for those that are left.
+
+    // Late events for evicted records must not touch the remaining ones.
     happen(&mut recording, 9, ends(1, Fate::Lost(at(9))));
     happen(&mut recording, 9, ends(4, Fate::Delivered(at(9))));
     assert_eq!(
@@ -154,9 +156,9 @@ fn a_partition_is_one_event() {
             String::new,
         );
     }
-    let told: Vec<String> = recording.moments().map(ToString::to_string).collect();
+    let texts: Vec<String> = recording.moments().map(ToString::to_string).collect();
     let together = "n1 is cut off from n2 (and 2 more pairs): n1→n2, n2→n1, n1→n3";
-    assert_eq!(told, [together, "n1 is cut off from n2"]);
+    assert_eq!(texts, [together, "n1 is cut off from n2"]);
 }
 
 #[test]

@@ -1,16 +1,15 @@
-//! Runs a swarm (many simulated runs with random seeds) inside a test, on all processors. After a
-//! failure it searches for a smaller run that fails in the same way, and writes an HTML page that
-//! shows it.
+//! Runs a swarm inside a test, shrinks the first failure, and writes an HTML diagram of it.
 //!
-//! Only this module does I/O. It exists with the feature `shell`.
+//! This is the only module that does I/O. Requires the `shell` feature.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "this module uses all processors, limits the time, reads the environment, and writes \
-              the page"
+    reason = "this module spawns threads, reads the clock and the environment, and writes a file"
 )]
 
 use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -22,26 +21,23 @@ use crate::swarm::service::exercised::Exercised;
 use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report, Verdict};
 
-/// Name of the environment variable that makes [`Check::runs`](crate::check::Check::runs) replay
-/// one given run, instead of executing many random ones.
+/// The environment variable that makes [`Check::runs`](crate::check::Check::runs) replay a single
+/// run.
 const REPLAY: &str = "HOVERCRAFT_REPLAY";
 
-/// Maximum time spent on the search for a smaller run with the same failure.
+/// Time budget for shrinking a failure.
 const SHRINK_TIME: Duration = Duration::from_secs(60);
 
-/// Maximum number of runs in the search for a smaller run with the same failure.
+/// Run budget for shrinking a failure.
 const SHRINK_RUNS: u64 = 2_000;
 
-/// Maximum number of datagrams on a diagram page. A browser still draws that many smoothly.
+/// As many datagrams as a browser can still render smoothly.
 const DATAGRAMS_MAX: usize = 50_000;
 
-/// Number of final events that are printed when a run is replayed.
+/// How many trailing events a replay prints.
 const EVENTS_SHOWN: usize = 30;
 
-/// Executes `count` runs of the swarm with this seed, or the one run in [`REPLAY`].
-///
-/// # Panics
-/// If a run fails.
+/// Executes `count` runs, or the one in [`REPLAY`], and panics on failure.
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY) {
@@ -56,25 +52,21 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     }
 }
 
-/// Executes `count` runs whose seeds derive from the seed `swarm`. Returns the first failure,
-/// together with the smallest run found that fails in the same way.
+/// Executes `count` runs derived from the seed `swarm`, and shrinks the first failure.
 pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
     let exercised = Mutex::default();
     let Some((number, report)) = first_failure(simulation, swarm, count, &exercised) else {
-        summarize(
-            count,
-            &exercised
-                .into_inner()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        let exercised = exercised
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner);
+        summarize(count, &exercised);
         return None;
     };
 
     let case = Case::of(report.seed);
     let start = Instant::now();
-    let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| {
-        goes_on(progress.tried)
+        progress.tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME
     });
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
     Some(Failure {
@@ -91,32 +83,30 @@ fn summarize(count: u64, exercised: &Exercised) {
         .map(|name| format!(" of {name}"))
         .unwrap_or_default();
     let summary = format!("{count} simulated runs{test} passed; {exercised}");
+
     if exercised.has_gaps() {
-        // The test harness hides what `eprintln!` writes in a test that passes.
-        _ = std::io::Write::write_all(
-            &mut std::io::stderr(),
-            format!("warning: {summary}\n").as_bytes(),
-        );
+        // The test harness swallows `eprintln!` output from passing tests.
+        _ = io::stderr().write_all(format!("warning: {summary}\n").as_bytes());
     } else {
         eprintln!("{summary}");
     }
 }
 
-/// A failed run of a swarm.
+/// A failed run.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// Number of runs up to and including the failed one.
+    /// How many runs it took, including the failed one.
     pub runs: u64,
-    /// Report of the failed run.
+    /// The original failure.
     #[doc(hidden)]
     pub first: Report,
     /// The smallest run with the same failure.
     #[doc(hidden)]
     pub shrunk: Shrunk,
-    /// The page with a diagram of the smallest run, if it could be written.
+    /// The HTML diagram of the shrunk run, if it could be written.
     pub page: Option<PathBuf>,
-    /// The command that repeats the smallest run.
+    /// Replays the shrunk run.
     command: String,
 }
 
@@ -132,6 +122,7 @@ impl fmt::Display for Failure {
         } = &self.shrunk;
         let options = case.options();
         writeln!(f, "run {} fails: {}", self.runs, reason(&report.verdict))?;
+
         let counted =
             |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         writeln!(
@@ -144,6 +135,7 @@ impl fmt::Display for Failure {
             counted(options.faults().len(), "fault"),
         )?;
         write_log(f, report)?;
+
         writeln!(f, "\nrepeat it: {}", self.command)?;
         match &self.page {
             Some(page) => write!(f, "diagram:   {}", page.display()),
@@ -152,8 +144,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Describes a failure. For a safety violation it gives only the violation's text, because the
-/// service's author does not need its category.
+/// Omits the category of a safety violation, which a service's author doesn't need.
 fn reason(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Safety(violation) => violation.to_string(),
@@ -165,14 +156,13 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
     if !report.log.is_empty() {
         writeln!(f, "\nThe last calls of the service:")?;
     }
-    report
-        .log
-        .iter()
-        .try_for_each(|line| writeln!(f, "  {line}"))
+    for line in &report.log {
+        writeln!(f, "  {line}")?;
+    }
+    Ok(())
 }
 
-/// Executes up to `count` runs of a swarm in parallel. Returns the number and the report of the
-/// failed run with the lowest number.
+/// Executes up to `count` runs in parallel, and returns the lowest-numbered failure.
 fn first_failure(
     simulation: &Simulation,
     swarm: u64,
@@ -180,9 +170,10 @@ fn first_failure(
     exercised: &Mutex<Exercised>,
 ) -> Option<(u64, Report)> {
     let next = AtomicU64::new(0);
-    // Runs from this number on need not be executed.
+    // Lowered on failure, so that later runs are skipped.
     let end = AtomicU64::new(count);
     let found = Mutex::new(None::<(u64, Report)>);
+
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
@@ -191,6 +182,7 @@ fn first_failure(
                     if number >= end.load(Ordering::Relaxed) {
                         return;
                     }
+
                     let report = simulation.run(&Case::of(simulation.seed_of(swarm, number)));
                     exercised
                         .lock()
@@ -199,6 +191,7 @@ fn first_failure(
                     if !report.has_failed() {
                         continue;
                     }
+
                     end.fetch_min(number, Ordering::Relaxed);
                     let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
                     if found.as_ref().is_none_or(|(first, _)| number < *first) {
@@ -208,44 +201,44 @@ fn first_failure(
             });
         }
     });
+
     found.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Repeats one run, prints its last events, and writes its page. Returns a message if it fails.
+/// Replays one run with verbose output, and returns its failure message, if any.
 fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     let (report, recording) = run_again(
         simulation,
         || simulation.record(&case, DATAGRAMS_MAX),
         |(report, _)| report.has_failed(),
     );
+
     println!("{}\n\nlast events:", simulation.describe(&case));
     for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("{event}");
     }
-    let page = recording.and_then(|recording| {
-        write(&page(
-            &recording,
-            &About::of(
-                simulation,
-                &case,
-                &report,
-                replay_command(simulation, &case),
-            ),
-        ))
-    });
-    if let Some(page) = page {
-        println!("diagram: {}", page.display());
+    if let Some(recording) = recording {
+        let about = About::of(
+            simulation,
+            &case,
+            &report,
+            replay_command(simulation, &case),
+        );
+        if let Some(path) = save(&page(&recording, &about)) {
+            println!("diagram: {}", path.display());
+        }
     }
     println!("{}", report.verdict);
-    report.has_failed().then(|| {
-        let mut text = format!("{}\n", report.verdict);
-        // Writing to a string does not fail.
-        _ = write_log(&mut text, &report);
-        text
-    })
+
+    if !report.has_failed() {
+        return None;
+    }
+    let mut text = format!("{}\n", report.verdict);
+    // Writing to a `String` can't fail.
+    _ = write_log(&mut text, &report);
+    Some(text)
 }
 
-/// Writes the page of a failed run.
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(
@@ -253,18 +246,17 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
         || simulation.record(case, DATAGRAMS_MAX),
         fails_again,
     );
-    write(&page(
-        &recording?,
-        &About::of(simulation, case, &report, replay_command(simulation, case)),
-    ))
+    let recording = recording?;
+
+    let about = About::of(simulation, case, &report, replay_command(simulation, case));
+    save(&page(&recording, &about))
 }
 
-/// Writes an HTML page into the test's target directory, or else into the directory for temporary
-/// files. Returns its path, or `None` on failure.
-fn write(page: &str) -> Option<PathBuf> {
-    let program = std::env::current_exe().ok();
-    let target = program.as_deref().and_then(|program| {
-        let directory = program
+/// Saves `html` in Cargo's target directory, falling back to the temporary directory.
+fn save(html: &str) -> Option<PathBuf> {
+    let binary = std::env::current_exe().ok();
+    let target = binary.as_deref().and_then(|binary| {
+        let directory = binary
             .parent()
             .filter(|directory| directory.ends_with("deps"))?;
         directory.parent()?.parent()
@@ -274,15 +266,17 @@ fn write(page: &str) -> Option<PathBuf> {
         .unwrap_or_else(|| "run".to_owned())
         .replace("::", ".");
     let path = directory.join(format!("{name}.html"));
-    std::fs::create_dir_all(&directory).ok()?;
-    // Among the temporary files, another user may have put a link in its place.
-    _ = std::fs::remove_file(&path);
-    std::io::Write::write_all(&mut std::fs::File::create_new(&path).ok()?, page.as_bytes())
-        .ok()
-        .map(|()| path)
+
+    fs::create_dir_all(&directory).ok()?;
+    // In a shared temporary directory, another user may have planted a symlink here.
+    _ = fs::remove_file(&path);
+    File::create_new(&path)
+        .ok()?
+        .write_all(html.as_bytes())
+        .ok()?;
+    Some(path)
 }
 
-/// Name of the test that this thread runs.
 fn test_name() -> Option<String> {
     std::thread::current()
         .name()
@@ -290,7 +284,6 @@ fn test_name() -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Command that repeats a run inside the same test.
 fn replay_command(simulation: &Simulation, case: &Case) -> String {
     let package = std::env::var("CARGO_PKG_NAME")
         .map(|name| format!(" -p {name}"))

@@ -1,4 +1,4 @@
-//! The clocks and alarms of all processes.
+//! Clock faults.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::node::hosts::Nodes;
 use super::role::forwarder::Forwarder;
 use super::role::host::RoleHost;
 use super::time::clock::Clock;
-use super::time::timer::Timer;
+use super::time::timer::{Fired, Timer};
 use crate::event::EventKind;
 use crate::flight::Party;
 
-/// A handle that makes clocks drift, jump or stand still. It adapts the alarms that depend on them.
+/// Makes clocks drift, jump or stall, and reschedules their timers.
 pub struct ClocksMut<'a> {
     nodes: &'a mut Nodes,
     clients: &'a mut Clients,
@@ -41,8 +41,7 @@ impl<'a> ClocksMut<'a> {
         }
     }
 
-    /// Sets the drift of a party's clock in parts per million, until its process restarts. The rate
-    /// is at least half that of the world.
+    /// Sets a clock's drift until its process restarts. A clock never runs below half speed.
     pub fn set_drift(&mut self, party: Party, ppm: i64) {
         self.change(party, |clock, now| clock.set_drift(now, ppm));
     }
@@ -54,14 +53,17 @@ impl<'a> ClocksMut<'a> {
         self.change(party, |clock, now| clock.jump(now, by));
     }
 
-    /// Lets time pass without simulating it: all clocks jump ahead together, and so does the time
-    /// of day. [`World::now`](crate::World::now) stays the same, so datagrams and disks take as
+    /// Skips time by moving all clocks, including the time of day, ahead together.
+    ///
+    /// [`World::now`](crate::World::now) doesn't change, so datagrams and disk operations take as
     /// long as before.
     pub fn leap(&mut self, by: Duration) {
         self.cx.observer.faults_mut().leaps += 1;
         self.cx.record(EventKind::Leap { by });
         self.cx.leaped += by;
-        self.nodes.iter_mut().for_each(|host| host.leap(by));
+        for host in self.nodes.iter_mut() {
+            host.leap(by);
+        }
 
         let roles = (0..self.cx.config.aggregators)
             .map(Party::Aggregator)
@@ -71,35 +73,37 @@ impl<'a> ClocksMut<'a> {
         }
     }
 
-    /// Sets a clock back. Because no clock goes back, it stands still until it reaches its old time
-    /// again, or until [`let_run`](Self::let_run).
+    /// Sets a clock back. Since clocks are monotonic, it stalls until it has caught up or
+    /// [`let_run`](Self::let_run) is called.
     pub fn set_back(&mut self, party: Party, by: Duration) {
         self.cx.observer.faults_mut().clock_stalls += 1;
         self.cx.record(EventKind::ClockStalled { party, by });
         self.change(party, |clock, now| clock.set_back(now, by));
     }
 
-    /// Restarts the clocks of nodes and clients that stand still because they were set back. They
-    /// continue from the time that they show.
+    /// Resumes stalled node and client clocks from their current readings.
     pub fn let_run(&mut self) {
         for party in self.cx.nodes_and_clients() {
-            self.change(party, Clock::go_on);
+            self.change(party, Clock::resume);
         }
     }
 
-    /// Handles the scheduled wake-up event `number` of a party's timer. Returns whether the
-    /// deadline of the party has come.
+    /// Handles wake-up `number` of a party's timer, and returns whether its deadline has passed.
     pub(super) fn ring(&mut self, party: Party, number: u64) -> bool {
         let now = self.cx.now();
         let Some(timer) = self.timer(party) else {
             return false;
         };
-        let (is_due, wake_up) = timer.fired(number, now);
-        self.cx.event_queue.schedule_wake_up(party, wake_up);
-        is_due
+
+        match timer.fired(number, now) {
+            Fired::Due => true,
+            Fired::NotDue(wake_up) => {
+                self.cx.event_queue.schedule_wake_up(party, wake_up);
+                false
+            }
+        }
     }
 
-    /// Changes a clock, and adapts the alarm that depends on it.
     fn change(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
         let now = self.cx.now();
         let wake_up = self

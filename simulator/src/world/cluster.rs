@@ -1,4 +1,4 @@
-//! What an operator does to the cluster as a whole.
+//! Operations on the whole cluster.
 
 use hovercraft_admin::start::Startup;
 use hovercraft_core::admin::Applicant;
@@ -22,7 +22,7 @@ use super::storage::disk::DiskConfig;
 use crate::checkers::{Checkers, Violation};
 use crate::flight::Party;
 
-/// A handle that commands the leader, replaces the cluster, or changes all its machines at once.
+/// Commands the leader, replaces the cluster, or reconfigures all its machines.
 pub struct ClusterMut<'a> {
     nodes: &'a mut Nodes,
     clients: &'a mut Clients,
@@ -45,32 +45,26 @@ impl<'a> ClusterMut<'a> {
         }
     }
 
-    // Commands for the leader (docs/internals/protocol/restart.md,
-    // docs/internals/protocol/membership.md#membership).
-
     /// Runs a command on the leader.
     ///
     /// # Errors
-    /// The error of the command, or [`CommandError::NotLeader`] if there is no leader.
+    /// The command's error, or [`CommandError::NotLeader`] if there is no leader.
     pub fn command<T>(
         &mut self,
         command: impl FnOnce(&mut Node, Instant) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let done = self.nodes.leader().and_then(|leader| {
-            self.nodes[leader].process_mut()?.note_command();
+        let result = self.nodes.leader().and_then(|leader| {
+            self.nodes[leader].process_mut()?.mark_command();
             self.node(leader).call(command)
         });
-        done.unwrap_or(Err(CommandError::NotLeader { leader: None }))
+        result.unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
-    /// Asks the leader to admit a node on this host, and starts the node once it is admitted. The
-    /// host must run nothing, or a process without state.
+    /// Asks the leader to admit the host's next incarnation, and starts it once admitted.
     ///
-    /// This lets a script choose the moment of each step, because it sends no datagram. A real node
-    /// asks for its admission itself; see [`NodeMut::start_with`].
-    ///
-    /// The caller repeats this until it returns the identity of the new node. That is the
-    /// incarnation after the last one that ran here.
+    /// The host must be idle, or run a process without state. Call this until it returns the new
+    /// member's id. No datagrams are sent, so a script controls the timing of each step; a real
+    /// node applies by itself (see [`NodeMut::start_with`]).
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -87,7 +81,7 @@ impl<'a> ClusterMut<'a> {
             return Ok(None);
         };
 
-        // An operator may ask any node; this one asks the leader.
+        // An operator could ask any node; we ask the leader.
         let Some(leader) = self.nodes.leading_node() else {
             return Ok(None);
         };
@@ -95,6 +89,7 @@ impl<'a> ClusterMut<'a> {
         if membership.get(me).is_none() {
             return Ok(None);
         }
+
         let identity = Identity {
             group: self.cx.config.node.group,
             member: me,
@@ -112,8 +107,7 @@ impl<'a> ClusterMut<'a> {
         Ok(Some(me))
     }
 
-    /// Asks the leader to remove a node. The caller repeats this until the group does not know the
-    /// node any longer.
+    /// Asks the leader to remove a node. Call this until the node has left the membership.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -121,7 +115,7 @@ impl<'a> ClusterMut<'a> {
         self.command(|node, now| node.remove(now, NodeId(id)))
     }
 
-    /// Asks the leader to transfer leadership to a node, or to the most suitable one.
+    /// Asks the leader to transfer leadership to `to`, or to the best candidate.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -129,22 +123,18 @@ impl<'a> ClusterMut<'a> {
         self.command(|node, now| node.request_transfer(now, to.map(NodeId)))
     }
 
-    // New clusters (docs/internals/protocol/clusters.md#timelines). Each begins a timeline with
-    // checkers of its own.
-
-    /// Records an operator command that permits one new cluster to be founded; see
+    /// Permits one new cluster to be founded; see
     /// [`checkers::clusters`](crate::checkers::clusters).
     pub fn permit_founding(&mut self) {
         self.cx.lineage.permit();
     }
 
-    /// Loads a backup of the node `from` into the newest program, as `cluster restore` does, and
-    /// compares its state with that of the replicas. Returns the applier (the part that runs the
-    /// service) with the loaded state.
+    /// Loads a node's backup into the newest build, like `cluster restore`, and checks it against
+    /// the replicas. Returns the applier holding the loaded state.
     pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.cx.tally.count("backups_checked");
-        let mut applier =
-            self.cx.programs[self.cx.programs.len() - 1].offline_applier(NodeId(from));
+        let newest = &self.cx.programs[self.cx.programs.len() - 1];
+        let mut applier = newest.offline_applier(NodeId(from));
 
         let found = match applier.restore(&mut backup.state) {
             Ok(()) => self.cx.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),
@@ -156,8 +146,9 @@ impl<'a> ClusterMut<'a> {
         applier
     }
 
-    /// Gives up the stopped `cluster`, because a new cluster will start from its backup at the log
-    /// index `index`.
+    /// Abandons the stopped `cluster` in favour of one restored from its backup at `index`.
+    ///
+    /// The new timeline gets its own checkers; see docs/internals/protocol/clusters.md#timelines.
     pub fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
         self.cx.tally.count("clusters_restored");
         let new = self.cx.new_checkers();
@@ -165,11 +156,13 @@ impl<'a> ClusterMut<'a> {
         self.leave_behind(old, None);
     }
 
-    /// Gives up the cluster of the running node `survivor`, which will continue alone. Returns the
-    /// index of the last entry that the cluster has executed and that is on the survivor's disk.
+    /// Abandons a cluster so that the running `survivor` can continue alone. Returns the last index
+    /// that is both executed by the cluster and on the survivor's disk.
     pub fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
         let new = self.cx.new_checkers();
-        let process = self.nodes[survivor].process().expect("the survivor runs");
+        let process = self.nodes[survivor]
+            .process()
+            .expect("the survivor is running");
         let old = self.cx.checkers[0].recover(new, process.node(), process.applier());
 
         let consensus = process.node().consensus();
@@ -186,8 +179,7 @@ impl<'a> ClusterMut<'a> {
         kept
     }
 
-    /// Assigns all hosts except the `survivor` to the replaced cluster, so that its checkers `old`
-    /// go on checking their nodes.
+    /// Leaves all hosts but `survivor` in the replaced cluster, where `old` keeps checking them.
     fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
         self.cx.lineage.abandon();
         self.cx.config.left_behind = (1..=self.cx.config.hosts())
@@ -197,17 +189,15 @@ impl<'a> ClusterMut<'a> {
         self.cx.checkers.push(old);
     }
 
-    /// Returns the index of the last entry that any node of the previous, replaced cluster has
-    /// executed.
+    /// The last index executed by any node of the replaced cluster.
     pub fn executed_by_replaced_cluster(&self) -> LogIndex {
         self.cx.checkers.get(1).map_or(0, Checkers::executed)
     }
 
-    // Key files (docs/internals/protocol/keys.md).
-
-    /// Gives a machine its part of the operator's present key file; see
-    /// [`Seals::rotate`](super::Seals::rotate). A node reads the file at its next start, and every
-    /// other process [at once](Self::reload_keys).
+    /// Copies a machine's part of the current key file to it; see
+    /// [`Seals::rotate`](super::Seals::rotate).
+    ///
+    /// Nodes read the file when they next start, other processes [immediately](Self::reload_keys).
     pub fn install_keys(&mut self, party: Party) {
         if let Some(seals) = self.fabric.seals_mut() {
             seals.copy_keys(party);
@@ -215,9 +205,8 @@ impl<'a> ClusterMut<'a> {
         self.reload_keys(party);
     }
 
-    /// Makes a client, gateway, router or aggregator read its key file again, which gives it a new
-    /// packet protector. If the key of a client has changed, its operations in flight get time to
-    /// complete.
+    /// Makes a process other than a node reload its key file and replace its packet protector. A
+    /// client whose key changed first lets its in-flight operations complete.
     pub fn reload_keys(&mut self, party: Party) {
         let Some(seals) = self.fabric.seals_mut() else {
             return;
@@ -232,15 +221,15 @@ impl<'a> ClusterMut<'a> {
         }
     }
 
-    // All machines at once.
-
-    /// Tells all running nodes and all clients the present addresses, as a name server does. A node
-    /// that starts later learns them too.
+    /// Publishes the current addresses to all nodes and clients, like a name server. Nodes that
+    /// start later see them too.
     pub fn publish_addresses(&mut self) {
         self.nodes.publish();
         let hosts = self.cx.config.hosts();
         for to in 1..=hosts {
-            (1..=hosts).for_each(|of| self.node(to).tell_address(of));
+            for of in 1..=hosts {
+                self.node(to).tell_address(of);
+            }
         }
 
         let seeds: Vec<_> = self
@@ -254,50 +243,46 @@ impl<'a> ClusterMut<'a> {
                 .endpoint_mut()
                 .set_seeds(seeds.clone());
         }
-        self.nodes
-            .iter_mut()
-            .filter_map(Host::starter_mut)
-            .for_each(|starter| starter.set_seeds(&seeds));
+        for starter in self.nodes.iter_mut().filter_map(Host::starter_mut) {
+            starter.set_seeds(&seeds);
+        }
     }
 
-    /// Tells all running nodes the length limit in bytes of datagrams on their interfaces, so that
-    /// they probe the MTU of their paths.
+    /// Sets the datagram size limit, in bytes, of all running nodes' interfaces, which makes them
+    /// probe their path MTUs.
     pub fn set_packet_limit(&mut self, limit: usize) {
-        self.nodes
-            .iter_mut()
-            .filter_map(Host::node_mut)
-            .for_each(|node| node.set_packet_limit(limit, 0));
+        for node in self.nodes.iter_mut().filter_map(Host::node_mut) {
+            node.set_packet_limit(limit, 0);
+        }
     }
 
-    /// Changes how reliably nodes notice the end of other processes from now on.
+    /// Changes how reliably nodes detect that a peer has exited.
     pub fn set_exit_detection(&mut self, config: ExitDetectionConfig) {
         self.cx.config.ends = config;
     }
 
-    /// Changes the speed of all disks, including later ones.
+    /// Changes the speed of all current and future disks.
     pub fn set_disks(&mut self, config: DiskConfig) {
         self.cx.config.disk = config;
-        self.nodes
-            .iter_mut()
-            .for_each(|host| host.volume_mut().set_speed(config));
+        for host in self.nodes.iter_mut() {
+            host.volume_mut().set_speed(config);
+        }
     }
 
-    /// Completes the work in progress of all disks and services now. The duration of such work is
-    /// fixed when it begins, so a repaired disk would otherwise still hang.
+    /// Completes all pending disk and service work now. Its duration is fixed when it starts, so a
+    /// repaired disk would otherwise keep hanging.
     pub fn end_hangs(&mut self) {
         self.cx.event_queue.end_hangs();
     }
 
-    /// Sets whether the applications of all clients take their events only when a new session has
-    /// opened.
+    /// Calls [`ClientMut::set_slow`] on every client.
     pub(crate) fn slow_applications(&mut self, are_slow: bool) {
         for client in 0..self.clients.count() {
             ClientMut::new(client, self.clients, self.fabric, self.cx).set_slow(are_slow);
         }
     }
 
-    /// Lets the worker threads of all nodes finish, and compares the resulting states with those of
-    /// single-threaded execution.
+    /// Lets all parallel workers finish, and checks their states against sequential execution.
     pub fn finish_workers(&mut self) {
         let found = self
             .nodes

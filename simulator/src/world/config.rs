@@ -1,4 +1,4 @@
-//! Configuration of a world.
+//! World configuration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,112 +27,99 @@ use crate::network::NetworkConfig;
 use crate::recording::RecordingConfig;
 use crate::streams::stream;
 
-/// Configuration of a world.
+/// Configures a [`World`](super::World).
 #[derive(Clone, Debug)]
 pub struct WorldConfig {
-    /// Seed that determines the whole run.
+    /// Determines the whole run.
     pub seed: u64,
-    /// Number of nodes with which the group starts.
+    /// The initial group size.
     pub nodes: u16,
-    /// Number of hosts without a node at first, numbered after those of the nodes. See
+    /// Extra hosts that start out empty, numbered after the nodes. See
     /// [`NodeMut::start_with`](super::NodeMut::start_with).
     pub spares: u16,
-    /// The options and faults of the first start of the initial members.
+    /// How the initial members are first started.
     pub launch: Launch,
-    /// Whether the first nodes wait until an operator runs `cluster init`. Otherwise that command
-    /// has reached each of them before its first launch.
+    /// Whether the initial nodes wait for `cluster init`, rather than starting out initialized.
     pub waits_for_init: bool,
-    /// The hosts whose data still belongs to an old cluster, which a restore or a recovery has
-    /// replaced. The world fills this in.
+    /// Hosts still in a cluster that was replaced by a restore or recovery. Set by the world.
     pub left_behind: BTreeSet<u16>,
-    /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
-    /// Only mode `hovercraft++` uses aggregators.
+    /// Number of aggregator hosts, for `hovercraft++` mode. Only the first runs initially.
     ///
-    /// All aggregators have the same address, and each receives the datagrams sent there. Several
-    /// run if an operator has started a second process while the first was only cut off or paused.
+    /// They share one address, and each receives everything sent to it. This models an operator
+    /// starting a replacement while the original is merely partitioned or paused.
     pub aggregators: u16,
-    /// The gateway, if any; clients then send to it. The world fills in nodes and receivers.
+    /// Puts a gateway in front of the nodes. The world fills in its nodes and receivers.
     pub gateway: Option<GatewayConfig>,
-    /// The router, if any, in place of a gateway; clients then send to it. Each node is an
-    /// independent worker, the mode must be `unreplicated`, and clients must not use sessions.
+    /// Puts a router in front of the nodes instead, making each an independent worker. Requires
+    /// `unreplicated` mode and sessionless clients.
     pub router: Option<RouterConfig>,
     /// Number of clients.
     pub clients: usize,
-    /// Number of clients without sessions; these are the first ones.
+    /// How many of the first clients are sessionless.
     pub plain_clients: usize,
-    /// Number of hosts on which operators run commands. On the network they are further clients,
-    /// numbered after the others.
+    /// Number of hosts for operators' commands, which are numbered as additional clients.
     pub operators: usize,
-    /// Whether the checkers keep the state after each entry, to compare the replays of an archive
-    /// with it.
+    /// Whether the checkers keep the state after each entry, for verifying archive replays.
     pub records_states: bool,
-    /// The network.
+    /// Network settings.
     pub network: NetworkConfig,
-    /// Speed of all disks and snapshot stores. Nodes have a disk only if `node.durable` is set.
+    /// Speed of disks and snapshot stores. Nodes have a disk only if `node.durable` is set.
     pub disk: DiskConfig,
-    /// How durable nodes keep their files.
+    /// File storage settings for durable nodes.
     pub storage: StorageConfig,
-    /// Settings for all clocks.
+    /// Clock settings.
     pub clocks: ClockConfig,
-    /// How reliably nodes learn that the process of another node has ended.
+    /// How reliably nodes detect that a peer has exited.
     pub ends: ExitDetectionConfig,
-    /// Settings for all nodes. The world fills in identity, seed, voters and service.
+    /// Node settings. The world fills in the identity, seed, voters and service.
     pub node: NodeConfig,
-    /// Limits of the session table with which the group begins.
+    /// The initial session table limits.
     pub sessions: SessionLimits,
-    /// Settings for all clients. At first, clients know the nodes with which the group starts.
+    /// Client settings.
     pub client: ClientConfig,
-    /// Encoded ClientHellos (descriptions of a client's service interface) of the first clients, by
-    /// client number. Each overrides the one in `client`.
+    /// Encoded ClientHellos by client number, overriding the one in `client`.
     pub client_hellos: Vec<Bytes>,
-    /// Whether clients, nodes and the aggregator send one copy to each node that they know.
-    /// Otherwise the network copies one datagram to all nodes.
+    /// Whether senders address each known node separately instead of using multicast.
     pub unicast: bool,
-    /// Whether all processes encrypt and authenticate their datagrams; see [`Seals`](super::Seals).
+    /// Whether datagrams are encrypted and authenticated; see [`Seals`](super::Seals).
     pub seals: bool,
-    /// If set, a smaller maximum size for the replay windows of packet protectors, in packets.
+    /// Lowers the limit on replay windows, in packets.
     pub seal_window_max: Option<u64>,
-    /// If set, a smaller limit on the packets that a packet protector encrypts under one salt.
+    /// Lowers the limit on packets encrypted under one salt.
     pub salt_packets_max: Option<u32>,
-    /// Number of request ids that clients with sessions use, if it overrides the one in `client`.
-    /// It does not apply to sessionless clients, which would mistake a late reply for that of a new
-    /// request.
+    /// Overrides the number of request ids for clients with sessions. Sessionless clients are
+    /// exempt, because they would mistake a late reply for a new request's.
     pub rid_count: Option<usize>,
-    /// If set, the initial value of the nodes' counter of message retransmission rounds; see
+    /// Overrides
     /// [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
     pub rounds_after: Option<u64>,
-    /// Whether a node receives its own multicast.
+    /// Whether a node receives its own multicasts.
     pub loopback: bool,
-    /// Maximum number of waiting datagrams that a node reads before it acts.
+    /// How many queued datagrams a node may read before acting.
     pub read_at_once: usize,
-    /// Whether each process of a partitioned service gets a [`Twin`](crate::twin::Twin), which
-    /// repeats its execution on a random number of parallel workers. The twin's service is created
-    /// with the node id 0.
+    /// Whether each process of a partitioned service gets a [`Twin`](crate::twin::Twin) with a
+    /// random number of workers. The twin's service is created with node id 0.
     pub workers: bool,
-    /// Whether each process randomly varies how the simulator drives its node. It may report the
-    /// applier's progress as late as a real apply thread does. And it may check after each step
-    /// that its node has forgotten no work.
+    /// Whether to randomize how each node is driven: applier progress may be reported as late as by
+    /// a real apply thread, and each step may be checked for forgotten work.
     pub varied_drivers: bool,
-    /// Whether each process gets a copy of its applier that is
-    /// [restored](crate::checkers::restored) from snapshots. The copy's service is created with the
-    /// node id 0, and must be deterministic.
+    /// Whether each applier gets a shadow [restored](crate::checkers::restored) from snapshots. Its
+    /// service is created with node id 0, and must be deterministic.
     pub restores: bool,
-    /// Whether a panic of the service halts the applier instead of ending the run. It is the
-    /// initial value of [`HostSettings::may_halt`](super::HostSettings::may_halt) on all hosts.
+    /// The initial [`HostSettings::may_halt`](super::HostSettings::may_halt) of every host.
     pub may_halt: bool,
-    /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
-    /// with thousands of clients does without them.
+    /// Whether to run the checkers. Some scan all sessions for each entry, which is too slow with
+    /// thousands of clients.
     pub checks: bool,
-    /// Whether a violated invariant ends the run
-    /// ([`Observer::violation`](super::Observer::violation)). Otherwise it panics.
+    /// Whether a violation is stored in [`Observer::violation`](super::Observer::violation) instead
+    /// of causing a panic.
     pub collect: bool,
-    /// Settings of the recording ([`World::take_recording`](crate::World::take_recording)); `None`
-    /// records nothing.
+    /// Enables [`World::take_recording`](crate::World::take_recording).
     pub recording: Option<RecordingConfig>,
 }
 
 impl WorldConfig {
-    /// Returns a configuration without faults.
+    /// A fault-free configuration.
     pub fn new(seed: u64, nodes: u16) -> Self {
         let client = ClientConfig {
             retransmit_min: Duration::from_millis(2),
@@ -184,12 +171,12 @@ impl WorldConfig {
         }
     }
 
-    /// Returns the number of hosts, with or without a node.
+    /// The number of hosts, including spares.
     pub fn hosts(&self) -> u16 {
         self.nodes + self.spares
     }
 
-    /// Returns the identity that `cluster init` has given to one of the first nodes.
+    /// The identity that `cluster init` gives an initial node.
     pub(crate) fn first_identity(&self, id: u16) -> Identity {
         let boot_id = |id: u16| stream(self.seed, "boot id", id.into()).random_range(1..=u64::MAX);
         let boot_ids = (1..=self.nodes)
@@ -197,7 +184,7 @@ impl WorldConfig {
             .collect();
         let membership = first_membership(self.nodes)
             .of_processes(&boot_ids)
-            .expect("these are its nodes");
+            .expect("every initial node has a boot id");
         Identity {
             group: self.node.group,
             member: member(id),
@@ -207,13 +194,11 @@ impl WorldConfig {
         }
     }
 
-    /// Returns whether clients send to a gateway or to a router.
     pub(super) fn has_forwarder(&self) -> bool {
         self.gateway.is_some() || self.router.is_some()
     }
 
-    /// Returns the number of packets of the longest request and the longest reply together. Without
-    /// multicast each node gets packets of its own.
+    /// Packets needed for the largest request plus the largest reply, counting unicast copies.
     pub(super) fn packets_max(&self) -> usize {
         let payload = self
             .client
@@ -225,31 +210,37 @@ impl WorldConfig {
         } else {
             1
         };
+
         self.node.limits.request_max.div_ceil(payload) * copies
             + self.node.limits.reply_max.div_ceil(payload)
     }
 
-    /// Returns the number of the replication group of node `id`. Behind a router, each node is a
-    /// group of its own. Otherwise the hosts in `left_behind` are group 1, and all others group 0.
+    /// A node's replication group. Behind a router each node is its own; otherwise `left_behind` is
+    /// group 1 and the rest are group 0.
     pub(super) fn group_of(&self, id: u16) -> usize {
         if self.router.is_some() {
             usize::from(id - 1)
+        } else if self.left_behind.contains(&id) {
+            1
         } else {
-            self.left_behind.contains(&id).into()
+            0
         }
     }
 
-    /// Fills in the settings of the nodes that follow from the other fields. From then on,
-    /// `clients` includes the hosts of operators.
+    /// Fills in the derived settings. Afterwards, `clients` includes the operators' hosts.
     pub(super) fn completed(mut self) -> Self {
-        self.node.aggregator = (self.aggregators > 0).then(aggregator_address);
         self.clients += self.operators;
+
+        self.node.aggregator = match self.aggregators {
+            0 => None,
+            _ => Some(aggregator_address()),
+        };
         self.node.unicast = self.unicast;
-        self.node.forwarders = self
-            .has_forwarder()
-            .then(gateway_address)
-            .into_iter()
-            .collect();
+        self.node.forwarders = if self.has_forwarder() {
+            vec![gateway_address()]
+        } else {
+            Vec::new()
+        };
         self.node.registers = self.router.is_some();
         self.node.settings.sessions = self.sessions;
         if self.seals {
@@ -259,12 +250,12 @@ impl WorldConfig {
         self
     }
 
-    /// Returns the configuration of an aggregator that serves all hosts.
+    /// Configures an aggregator that serves all hosts.
     pub(super) fn aggregator(&self, seed: u64) -> AggregatorConfig {
         let group = GroupConfig {
             group: GroupId(self.node.group.0),
             nodes: (1..=self.hosts()).map(peer_address).collect(),
-            multicast: (!self.unicast).then_some(PEER_GROUP),
+            multicast: if self.unicast { None } else { Some(PEER_GROUP) },
         };
         AggregatorConfig::new(seed, vec![group])
     }

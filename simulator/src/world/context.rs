@@ -1,4 +1,4 @@
-//! The parts of a world that every process needs when it acts.
+//! State shared by everything in a world.
 
 use std::time::Duration;
 
@@ -20,16 +20,14 @@ use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::Party;
 
-/// The configuration, the time, the checkers and the record of a run.
-///
-/// The fields are visible so that a caller can borrow several of them at once.
+/// The fields are exposed so that callers can borrow several at once.
 pub(crate) struct Context {
     pub(super) config: WorldConfig,
     pub(super) programs: Vec<Program>,
     pub(super) event_queue: EventQueue,
-    /// Time that has passed in [leaps](super::ClocksMut::leap).
+    /// Total time skipped by [leaps](super::ClocksMut::leap).
     pub(super) leaped: Duration,
-    /// Checkers of each group. Behind a router, each node is a group of its own.
+    /// Indexed by [`WorldConfig::group_of`].
     pub(super) checkers: Vec<Checkers>,
     pub(super) exchanges: Exchanges,
     pub(super) lineage: Lineage,
@@ -67,18 +65,17 @@ impl Context {
         true_time_of_day(self.now() + self.leaped)
     }
 
-    /// Returns the time of day on all machines except those of nodes, whose clocks may be wrong.
+    /// The time of day everywhere except on nodes, whose clocks may be wrong.
     pub(super) fn date(&self) -> WallTime {
         wall_time(self.true_time_of_day())
     }
 
-    /// Schedules the next wake-up of a party, at a time on its own clock.
+    /// `deadline` is on the party's own clock.
     pub(super) fn set_alarm(&mut self, party: Party, timer: &mut Timer, deadline: Instant) {
         let wake_up = timer.set(deadline, self.now());
         self.event_queue.schedule_wake_up(party, wake_up);
     }
 
-    /// Returns the party at an address.
     pub(super) fn party(&self, address: Address) -> Party {
         addresses::party(address, self.config.hosts(), self.config.clients)
     }
@@ -89,7 +86,6 @@ impl Context {
             .chain((0..self.config.clients).map(Party::Client))
     }
 
-    /// Returns checkers for a new group.
     pub(super) fn new_checkers(&self) -> Checkers {
         let classifiers = self
             .programs
@@ -103,27 +99,23 @@ impl Context {
         )
         .switched(self.config.checks)
         .recording_states(self.config.records_states)
-        // Either all programs of a world record their calls, or none does.
+        // Either all builds record their calls, or none do.
         .with_probe(self.programs[0].probe())
     }
 
-    /// Returns the checkers of the group of node `id`.
     pub(super) fn checkers_of(&mut self, id: u16) -> &mut Checkers {
         &mut self.checkers[self.config.group_of(id)]
     }
 
-    /// Records the result of a checker now; see [`Observer::judge`].
     #[inline]
     pub(super) fn judge(&mut self, found: checkers::Result) {
         self.observer.judge(self.now(), found);
     }
 
-    /// Records an event now.
     pub(super) fn record(&mut self, what: EventKind) {
         self.observer.record(self.now(), what);
     }
 
-    /// Records an event now, together with details for the recording.
     pub(super) fn record_with(&mut self, what: EventKind, detail: impl FnOnce() -> String) {
         self.observer.record_with(self.now(), what, detail);
     }

@@ -1,36 +1,31 @@
-//! A datagram between the processes of a world.
+//! The world's internal representation of a datagram.
 
 use bytes::Bytes;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 
-use crate::flight::{Party, describe};
+use crate::flight::{Flight, Party, describe};
 
-/// A datagram in flight.
 #[derive(Debug)]
 pub(crate) struct Datagram {
-    /// Number of the datagram in its run; 0 until it has crossed the network.
+    /// Sequence number within the run, or 0 before crossing the network.
     pub(super) id: u64,
     pub(super) to: Party,
     pub(super) address: Address,
     pub(super) via: Via,
     pub(super) from: Address,
-    /// Name of the kind of message; see [`Flight::what`](crate::Flight::what).
+    /// See [`Flight::what`].
     pub(super) what: &'static str,
-    /// The packet as its sender's core has written it.
+    /// The plaintext.
     pub(super) packet: Bytes,
-    /// The encrypted form of the packet, if it has one. The box keeps unencrypted datagrams small.
+    /// The ciphertext, boxed to keep unencrypted datagrams small.
     pub(super) sealed: Option<Box<Bytes>>,
-    /// Position of the datagram in its [exchange](crate::checkers::exchanges), a chain of datagrams
-    /// that cause each other; 0 until it is sent.
+    /// Position in its causal [exchange](crate::checkers::exchanges), or 0 before being sent.
     pub(super) position: u32,
-    /// Whether the network flipped a bit.
     pub(super) is_corrupt: bool,
 }
 
 impl Datagram {
-    /// Creates a datagram that `sender` sends from the address `from` to the party `to` at
-    /// `address`.
     pub(super) fn new(
         now: Instant,
         (sender, from): (Party, Address),
@@ -53,7 +48,6 @@ impl Datagram {
         }
     }
 
-    /// Returns a copy for another receiver.
     pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
         Self {
             to,
@@ -64,12 +58,25 @@ impl Datagram {
         }
     }
 
-    /// Returns the UDP payload.
+    /// The UDP payload.
     pub(super) fn wire(&self) -> &Bytes {
         self.sealed.as_deref().unwrap_or(&self.packet)
     }
 
-    /// Returns whether the network has yet to copy the datagram for the receivers of a group.
+    /// The view that drop rules and the recording get of this datagram.
+    pub(super) fn flight(&self, at: Instant, sender: Party) -> Flight<'_> {
+        Flight {
+            at,
+            from: sender,
+            to: self.to,
+            via: self.via,
+            what: self.what,
+            packet: &self.packet,
+            wire: self.wire(),
+        }
+    }
+
+    /// Whether the datagram has yet to be fanned out.
     pub(super) fn is_multicast(&self) -> bool {
         self.via == Via::Group && self.address.ip().is_multicast()
     }

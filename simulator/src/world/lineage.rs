@@ -1,18 +1,17 @@
-//! The clusters of a world, which replace each other
-//! (docs/internals/protocol/clusters.md#timelines, docs/internals/protocol/restart.md).
+//! The succession of clusters in a world; see docs/internals/protocol/clusters.md#timelines.
 
 use hovercraft_core::{ClusterId, Node, NodeId};
 
 use crate::checkers::clusters::Clusters;
 use crate::checkers::{self, Violation};
 
-/// Knows which cluster is the present one, and checks that only an operator begins another.
+/// Tracks the current cluster, and checks that only operators start new ones.
 #[derive(Debug)]
 pub(super) struct Lineage {
     checker: Clusters,
-    /// The id with which the latest cluster was founded.
+    /// The id that the latest cluster was founded with.
     founded: ClusterId,
-    /// The id that a node has committed last.
+    /// The id most recently committed by any node.
     committed: ClusterId,
 }
 
@@ -25,24 +24,24 @@ impl Lineage {
         }
     }
 
-    /// Returns whether another cluster has replaced `cluster`.
+    /// Whether `cluster` has been replaced.
     pub(super) fn has_ended(&self, cluster: ClusterId) -> bool {
         !self.founded.agrees_with(cluster) && !self.committed.agrees_with(cluster)
     }
 
-    /// Records an operator's command that permits one new cluster.
+    /// Permits one new cluster.
     pub(super) fn permit(&mut self) {
         self.checker.command();
     }
 
-    /// Records a restore or a recovery. The id of its cluster is unknown until a node commits it.
+    /// Records a restore or recovery. The new id is unknown until a node commits it.
     pub(super) fn abandon(&mut self) {
         self.permit();
         self.founded = ClusterId::UNKNOWN;
     }
 
-    /// Checks a process that starts as a founding member of `cluster`. If it is the first one, its
-    /// cluster becomes the present one, and this returns the id of the replaced cluster.
+    /// Checks a founding member's start. The first one makes `cluster` current, and gets back the
+    /// id it replaces.
     pub(super) fn found(
         &mut self,
         node: NodeId,
@@ -55,13 +54,13 @@ impl Lineage {
         Ok(Some(std::mem::replace(&mut self.committed, cluster)))
     }
 
-    /// Checks the cluster id that a node has committed. That cluster becomes the present one,
-    /// unless a restore or a recovery has left the node behind.
+    /// Checks a node's committed cluster id, which becomes current unless the node was left behind.
     pub(super) fn follow(&mut self, node: &Node, is_left_behind: bool) -> checkers::Result {
         let cluster = node.consensus().committed_settings().cluster;
         if !cluster.is_complete() || cluster != node.cluster() || cluster == self.committed {
             return Ok(());
         }
+
         if !is_left_behind {
             self.committed = cluster;
         }

@@ -1,22 +1,21 @@
-//! A virtual world. It runs the real cores of nodes, appliers and clients in virtual time on an
-//! unreliable network. One seed determines everything.
+//! Runs the real node, applier and client cores in virtual time, over an unreliable network.
 //!
-//! [`World`] runs the event loop, and gives access to its parts. To change a part, ask for a
-//! handle. It borrows the world for a moment, because a process that acts also sends datagrams,
-//! schedules events and is checked. For example, `world.node_mut(2).kill()` kills a node, and
-//! `world.network_mut().heal()` ends all partitions.
+//! [`World`] owns the event loop, and one seed determines everything in it. Its parts are modified
+//! through short-lived handles, as in `world.node_mut(2).kill()` or `world.network_mut().heal()`. A
+//! handle borrows the world because any action may also send datagrams, schedule events and run
+//! checkers.
 //!
-//! | Subject | To read | To change |
+//! | Subject | Inspect | Modify |
 //! |---|---|---|
 //! | a node and its machine | [`World::node`], [`Host`] | [`NodeMut`] |
-//! | the disk of a node | [`Volume`] | [`DiskMut`] |
+//! | a node's disk | [`Volume`] | [`DiskMut`] |
 //! | the cluster | [`World::leader`], [`Nodes`] | [`ClusterMut`] |
 //! | a client | [`World::client`], [`Clients`] | [`ClientMut`] |
 //! | an aggregator | [`World::aggregator`] | [`AggregatorMut`] |
 //! | the gateway or router | [`World::gateway`], [`World::router`] | [`GatewayMut`] |
 //! | the network | [`Transit`], [`Seals`] | [`NetworkMut`] |
 //! | clocks | [`World::local_now`] | [`ClocksMut`] |
-//! | the record of the run | [`Observer`] | [`World::report`], [`Tally`] |
+//! | the run's results | [`Observer`] | [`World::report`], [`Tally`] |
 
 mod client;
 mod clocks;
@@ -92,7 +91,7 @@ use crate::checkers::{Checkers, Violation};
 use crate::flight::Party;
 use crate::recording::Recording;
 
-/// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
+/// A simulated cluster with its clients. Hosts and their nodes are numbered from 1, clients from 0.
 pub struct World {
     nodes: Nodes,
     clients: Clients,
@@ -103,7 +102,7 @@ pub struct World {
 }
 
 impl World {
-    /// Creates a world in which all nodes have just started and there is no leader.
+    /// Creates a world whose nodes have just started, with no leader yet.
     pub fn new<M: StateMachine>(
         config: WorldConfig,
         make_service: impl Fn() -> M + 'static,
@@ -111,13 +110,13 @@ impl World {
         Self::with_programs(config, vec![Program::new(make_service)])
     }
 
-    /// Creates a world like [`World::new`] with several programs, from the oldest to the newest.
-    /// All hosts begin with the first; see [`HostSettings::program`].
+    /// Like [`World::new`], with several builds from oldest to newest. All hosts start on the
+    /// first; see [`HostSettings::program`].
     ///
     /// # Panics
-    /// If there is no program.
+    /// If `programs` is empty.
     pub fn with_programs(config: WorldConfig, programs: Vec<Program>) -> Self {
-        assert!(!programs.is_empty(), "a world needs a program");
+        assert!(!programs.is_empty(), "`programs` must not be empty");
         if config.checks {
             r2p2::verify::switch_on();
         }
@@ -140,7 +139,6 @@ impl World {
         world
     }
 
-    /// Starts the processes with which a world begins.
     fn boot(&mut self) {
         let WorldConfig {
             nodes,
@@ -153,38 +151,38 @@ impl World {
             self.aggregator_mut(0).start();
         }
         self.gateway_mut().start();
-        (0..clients).for_each(|number| {
+        for number in 0..clients {
             self.fabric
-                .start_protectors(Party::Client(number), None, self.cx.date())
-        });
+                .start_protectors(Party::Client(number), None, self.cx.date());
+        }
 
         if !waits_for_init {
             self.cx.lineage.permit();
             for id in 1..=nodes {
-                self.nodes[id].write(
-                    Write::Store(self.cx.config.first_identity(id)),
-                    &self.cx.config,
-                );
+                let identity = self.cx.config.first_identity(id);
+                self.nodes[id].write(Write::Store(identity), &self.cx.config);
             }
         }
-        (1..=nodes).for_each(|id| self.node_mut(id).start_with(launch));
-        (0..clients).for_each(|number| self.client_mut(number).drive());
+
+        for id in 1..=nodes {
+            self.node_mut(id).start_with(launch);
+        }
+        for number in 0..clients {
+            self.client_mut(number).drive();
+        }
     }
 
-    /// Returns the configuration, including the derived settings.
+    /// The configuration, including derived settings.
     pub fn config(&self) -> &WorldConfig {
         &self.cx.config
     }
 
-    /// Returns the programs that hosts can run.
+    /// The builds that hosts can run.
     pub fn programs(&self) -> &[Program] {
         &self.cx.programs
     }
 
-    // The event loop.
-
-    /// Runs until `done` returns true, or until `limit` of virtual time has passed. Returns whether
-    /// it is done.
+    /// Runs until `done` holds or `limit` has elapsed, and returns whether it holds.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) -> bool {
         let end = self.now() + limit;
         loop {
@@ -197,18 +195,21 @@ impl World {
         }
     }
 
-    /// Runs for a given time.
+    /// Runs for `duration` of virtual time.
     pub fn run_for(&mut self, duration: Duration) {
         self.run_until(duration, |_| false);
     }
 
-    /// Runs until a leader has committed the first settings and an entry of its term. Every running
-    /// node that is not paused must have applied them too. Returns the leader.
+    /// Runs until there is a leader, and returns it.
+    ///
+    /// The leader must have committed the initial settings and an entry from its term, and every
+    /// active node must have applied them.
     pub fn elect(&mut self) -> u16 {
         let elected = self.run_until(Duration::from_secs(10), |world| {
             let Some(leader) = world.nodes.leading_node() else {
                 return false;
             };
+
             let commit = leader.consensus().commit();
             let mut active = world
                 .nodes
@@ -219,35 +220,32 @@ impl World {
                 && leader.cluster().is_complete()
                 && active.all(|node| node.applied() >= commit)
         });
+
         assert!(elected, "no leader was elected within 10 s of virtual time");
         self.leader().expect("a leader was just elected")
     }
 
-    /// Runs until a client may send again after its congestion control has paused it because of an
-    /// overload or an outage.
+    /// Runs until `client` has finished backing off from an overload or outage.
     ///
     /// # Panics
-    /// If the pause is longer than 2 s.
+    /// If that would take more than 2 s.
     pub fn await_pause(&mut self, client: usize) {
-        let left = self
-            .client(client)
-            .core()
-            .paused_until()
-            .since(self.local_now(Party::Client(client)));
+        let paused_until = self.client(client).core().paused_until();
+        let left = paused_until.since(self.local_now(Party::Client(client)));
         assert!(
             left <= Duration::from_secs(2),
             "client {client} pauses for {left:?}"
         );
+
         if !left.is_zero() {
-            // The clock of the client may be slow.
+            // The client's clock may run slow.
             self.run_for(left + left / 4);
         }
     }
 
-    /// Handles the next event, unless it is after `end`; in that case the time advances to `end`.
-    /// Returns whether it handled an event.
+    /// Handles the next event due by `end` and returns true, or else advances the time to `end`.
     ///
-    /// A world that collects violations stops after the first one.
+    /// Does nothing once a violation has been recorded.
     pub fn step(&mut self, end: Instant) -> bool {
         if self.cx.observer.violation().is_some() {
             return false;
@@ -277,20 +275,21 @@ impl World {
             ScheduledEvent::Start { id } => self.node_mut(id).wake_starter(),
             ScheduledEvent::Applied { id } => self.node_mut(id).report_applied(),
         }
+
         self.cx.exchanges.end();
         true
     }
 
-    /// Hands a datagram to the host of its receiver.
     fn deliver(&mut self, datagram: Datagram) {
-        // A node records the delivery when it reads the datagram from its socket.
+        // For nodes, delivery is recorded when they read from the socket.
         if !matches!(datagram.to, Party::Node(_)) {
             self.fabric.record_delivery(&datagram, true, &mut self.cx);
         }
+
         match datagram.to {
             Party::Node(id) => self.node_mut(id).receive(datagram),
             Party::Client(number) => self.client_mut(number).receive(datagram),
-            // The aggregators' address also exists in a world without any.
+            // The aggregator address exists even if there are no aggregators.
             Party::Aggregator(number) if number >= self.cx.config.aggregators => {}
             Party::Aggregator(number) => self.aggregator_mut(number).receive(datagram),
             Party::Gateway => self.gateway_mut().receive(datagram),
@@ -302,11 +301,11 @@ impl World {
         }
     }
 
-    /// Handles the scheduled wake-up event `number` of a party's timer.
     fn wake_if_due(&mut self, party: Party, number: u64) {
         if !self.clocks_mut().ring(party, number) {
             return;
         }
+
         match party {
             Party::Node(id) => self.node_mut(id).wake(),
             Party::Client(number) => self.client_mut(number).call(Endpoint::handle_timeout),
@@ -316,14 +315,12 @@ impl World {
         }
     }
 
-    // Time.
-
-    /// Returns the virtual time.
+    /// The current virtual time.
     pub fn now(&self) -> Instant {
         self.cx.now()
     }
 
-    /// Returns the local time of a party, or the world's time if the party has no clock.
+    /// The time on a party's clock, or the virtual time if it has none.
     pub fn local_now(&self, party: Party) -> Instant {
         let timer = match party {
             Party::Node(id) => Some(self.nodes[id].timer()),
@@ -338,18 +335,17 @@ impl World {
         timer.map_or(self.now(), |timer| timer.local(self.now()))
     }
 
-    /// Returns the true time of day.
+    /// The wall-clock time, without any skew.
     pub fn true_time_of_day(&self) -> UnixTime {
         self.cx.true_time_of_day()
     }
 
-    /// Returns the arrival time of the last datagram, or notification of a process exit, that is in
-    /// flight now.
+    /// When the last datagram or exit notification now in flight will arrive.
     pub fn last_arrival(&self) -> Instant {
         self.cx.event_queue.last_arrival()
     }
 
-    /// Returns a handle for the clocks of all processes.
+    /// Controls all clocks.
     pub fn clocks_mut(&mut self) -> ClocksMut<'_> {
         ClocksMut::new(
             &mut self.nodes,
@@ -360,43 +356,41 @@ impl World {
         )
     }
 
-    // Nodes.
-
-    /// Returns the number of hosts, with or without a node.
+    /// The number of hosts, including those without a node.
     pub fn hosts(&self) -> u16 {
         self.cx.config.hosts()
     }
 
-    /// Returns the host of a node.
+    /// A node's host.
     pub fn host(&self, id: u16) -> &Host {
         &self.nodes[id]
     }
 
-    /// Returns the host of a node, to change its settings.
+    /// A node's host, for changing its settings.
     pub fn host_mut(&mut self, id: u16) -> &mut Host {
         &mut self.nodes[id]
     }
 
-    /// Returns a node's core, if the node runs.
+    /// A running node's core.
     pub fn node(&self, id: u16) -> Option<&Node> {
         self.nodes[id].node()
     }
 
-    /// Returns a node's applier, if the node runs.
+    /// A running node's applier.
     pub fn applier(&self, id: u16) -> Option<&Applier> {
         self.nodes[id].process().map(Process::applier)
     }
 
-    /// Returns the service of a running node, which must be an `M`.
+    /// A running node's service, which must be an `M`.
     #[track_caller]
     pub fn service<M: StateMachine>(&self, id: u16) -> &M {
         self.applier(id)
-            .unwrap_or_else(|| panic!("n{id} does not run"))
+            .unwrap_or_else(|| panic!("n{id} is not running"))
             .service()
             .downcast()
     }
 
-    /// Returns the ids of all running nodes.
+    /// The ids of the running nodes.
     pub fn running(&self) -> Vec<u16> {
         self.nodes
             .iter()
@@ -405,27 +399,27 @@ impl World {
             .collect()
     }
 
-    /// Returns the leader with the highest term among the nodes that run and are not paused.
+    /// The running, unpaused leader with the highest term.
     pub fn leader(&self) -> Option<u16> {
         self.nodes.leader()
     }
 
-    /// Returns the hosts of all nodes.
+    /// All node hosts.
     pub fn nodes(&self) -> &Nodes {
         &self.nodes
     }
 
-    /// Returns a handle for the node on a host. The node need not run.
+    /// Controls a node, whether or not it's running.
     pub fn node_mut(&mut self, id: u16) -> NodeMut<'_> {
         NodeMut::new(id, &mut self.nodes, &mut self.fabric, &mut self.cx)
     }
 
-    /// Returns a handle for the disk of a node.
+    /// Controls a node's disk.
     pub fn disk_mut(&mut self, id: u16) -> DiskMut<'_> {
         DiskMut::new(id, &mut self.nodes, &mut self.cx)
     }
 
-    /// Returns a handle for the cluster as a whole.
+    /// Controls the cluster as a whole.
     pub fn cluster_mut(&mut self) -> ClusterMut<'_> {
         ClusterMut::new(
             &mut self.nodes,
@@ -435,52 +429,47 @@ impl World {
         )
     }
 
-    // Clients.
-
-    /// Returns a client's endpoint.
+    /// A client's endpoint.
     pub fn client(&self, number: usize) -> &Endpoint {
         self.clients.host(number).endpoint()
     }
 
-    /// Returns all clients.
+    /// All clients.
     pub fn clients(&self) -> &Clients {
         &self.clients
     }
 
-    /// Returns a handle for a client.
+    /// Controls a client.
     pub fn client_mut(&mut self, number: usize) -> ClientMut<'_> {
         ClientMut::new(number, &mut self.clients, &mut self.fabric, &mut self.cx)
     }
 
-    // The network and its roles.
-
-    /// Returns the network, which counts the datagrams.
+    /// The network and its traffic counters.
     pub fn network(&self) -> &Transit {
         self.fabric.transit()
     }
 
-    /// Returns a handle for the network.
+    /// Controls the network.
     pub fn network_mut(&mut self) -> NetworkMut<'_> {
         NetworkMut::new(&mut self.fabric, &mut self.cx)
     }
 
-    /// Returns the keys and packet protectors, if the world [encrypts packets](WorldConfig::seals).
+    /// The keys and packet protectors, if [enabled](WorldConfig::seals).
     pub fn seals(&self) -> Option<&Seals> {
         self.fabric.seals()
     }
 
-    /// Returns the keys and packet protectors, to replace keys or to make clocks wrong.
+    /// Like [`seals`](Self::seals), for rotating keys or skewing clocks.
     pub fn seals_mut(&mut self) -> Option<&mut Seals> {
         self.fabric.seals_mut()
     }
 
-    /// Returns the core of an aggregator, if it runs.
+    /// A running aggregator's core.
     pub fn aggregator(&self, number: u16) -> Option<&Aggregator> {
         self.aggregators.get(usize::from(number))?.core()
     }
 
-    /// Returns a handle for the aggregator on one of the [hosts for
-    /// them](WorldConfig::aggregators).
+    /// Controls one of the [aggregators](WorldConfig::aggregators).
     pub fn aggregator_mut(&mut self, number: u16) -> AggregatorMut<'_> {
         AggregatorMut::new(
             number,
@@ -490,17 +479,17 @@ impl World {
         )
     }
 
-    /// Returns the gateway's core, if there is a gateway and it runs.
+    /// The gateway's core, if one is running.
     pub fn gateway(&self) -> Option<&Gateway> {
         self.gateway.core()?.gateway()
     }
 
-    /// Returns the router's core, if there is a router and it runs.
+    /// The router's core, if one is running.
     pub fn router(&self) -> Option<&Router> {
         self.gateway.core()?.router()
     }
 
-    /// Returns a handle for the gateway or router.
+    /// Controls the gateway or router.
     pub fn gateway_mut(&mut self) -> GatewayMut<'_> {
         GatewayMut::new(
             &mut self.gateway,
@@ -510,59 +499,57 @@ impl World {
         )
     }
 
-    // Results.
-
-    /// Returns the record of the run: its faults, its recent events and its first violation.
+    /// The run's faults, recent events and first violation.
     pub fn observer(&self) -> &Observer {
         &self.cx.observer
     }
 
-    /// Ends the run with a violation that a checker outside the world has found.
+    /// Fails the run with a violation found by an external checker.
     pub fn report(&mut self, violation: Violation) {
         self.cx.judge(Err(violation));
     }
 
-    /// Takes the recording, if there is one. The world records nothing afterwards.
+    /// Stops recording and returns the recording, if any.
     pub fn take_recording(&mut self) -> Option<Recording> {
         self.cx.observer.take_recording(self.now())
     }
 
-    /// Returns the checkers of the present cluster.
+    /// The current cluster's checkers.
     pub(crate) fn checkers(&self) -> &Checkers {
         &self.cx.checkers[0]
     }
 
-    /// Returns the world's own counters.
+    /// The world's own counters.
     pub fn tally(&self) -> &Tally {
         &self.cx.tally
     }
 
-    /// Returns the world's own counters, to count an action or a fault.
+    /// The world's own counters, for counting an action or fault.
     pub fn tally_mut(&mut self) -> &mut Tally {
         &mut self.cx.tally
     }
 
-    /// Returns the summed counters of all nodes, appliers, session tables, disks, packet protectors
-    /// and clients, and the most useful ones of aggregators. The world's own counters and those of
-    /// ended processes are included. Names of client counters start with `client_`.
+    /// Sums the counters of the world and all its components, including processes that have exited.
+    ///
+    /// Client counters are prefixed with `client_`. Only the most useful aggregator counters are
+    /// included.
     pub fn counter_totals(&self) -> CounterTotals {
         let mut totals = self.cx.tally.totals().clone();
-        self.nodes
-            .iter()
-            .filter_map(Host::process)
-            .for_each(|process| process.add_counters(&mut totals));
-        self.clients
-            .iter()
-            .for_each(|client| tally::add_client(&mut totals, client.counters()));
-        self.nodes
-            .iter()
-            .for_each(|host| host.volume().add_counters(&mut totals));
+        for process in self.nodes.iter().filter_map(Host::process) {
+            process.add_counters(&mut totals);
+        }
+        for client in self.clients.iter() {
+            tally::add_client(&mut totals, client.counters());
+        }
+        for host in self.nodes.iter() {
+            host.volume().add_counters(&mut totals);
+        }
         totals.insert(
             "snapshots_interleaved",
             self.checkers().snapshots().interleavings(),
         );
 
-        // The counters of aggregators have their names also in a world without any.
+        // Register these names even in a world without aggregators or seals.
         tally::add_aggregator(&mut totals, &Default::default());
         tally::add_protector(&mut totals, &Default::default());
         if let Some(seals) = self.seals() {

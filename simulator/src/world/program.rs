@@ -1,4 +1,4 @@
-//! A program that simulated hosts can run.
+//! Builds of a service that simulated hosts can run.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,11 +9,10 @@ use hovercraft_core::{Class, NodeId, StateMachine};
 
 use crate::probe::Probe;
 
-/// Name of the service in every simulated cluster.
+/// The service name in every simulated cluster.
 pub const SERVICE_NAME: &str = "service";
 
-/// One build of a service. A world has one program or several; see
-/// [`World::with_programs`](crate::World::with_programs).
+/// One build of a service; see [`World::with_programs`](crate::World::with_programs).
 pub struct Program {
     make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
     versions: Arc<Versions>,
@@ -22,19 +21,19 @@ pub struct Program {
 }
 
 impl Program {
-    /// Creates a program whose nodes begin with the state that `make` returns.
+    /// Creates a build whose initial state comes from `make`.
     ///
     /// # Panics
-    /// If the encoding cannot carry a type of the service.
+    /// If the encoding doesn't support one of the service's types.
     pub fn new<M: StateMachine>(make: impl Fn() -> M + 'static) -> Self {
         Self::by_node(move |_| make())
     }
 
-    /// Creates a program like [`Program::new`]. `make` gets the id of the node that starts, or 0
-    /// for a copy of the service that is not a node.
+    /// Like [`Program::new`], but `make` receives the node id, or 0 for an instance outside any
+    /// node.
     ///
     /// # Panics
-    /// If the encoding cannot carry a type of the service.
+    /// If the encoding doesn't support one of the service's types.
     pub fn by_node<M: StateMachine>(make: impl Fn(u16) -> M + 'static) -> Self {
         let sample: Box<dyn Machine> = make(0).into();
         let versions = sample
@@ -48,7 +47,6 @@ impl Program {
         )
     }
 
-    /// Creates a program from the parts of a service whose type is erased.
     pub(crate) fn erased(
         make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
         versions: Arc<Versions>,
@@ -63,31 +61,27 @@ impl Program {
         }
     }
 
-    /// Makes this a program of a made-up later release, which supports the next format version. Its
-    /// encodings are those of the present format, so it tests only how a cluster agrees on the
-    /// change.
+    /// Pretends to support the next format version. The encodings don't change, so this only tests
+    /// how a cluster agrees on the switch.
     #[must_use]
     pub fn with_next_format(self) -> Self {
+        let next = self.versions.own().format().next();
         Self {
-            versions: Arc::new(
-                self.versions
-                    .with_format(self.versions.own().format().next()),
-            ),
+            versions: Arc::new(self.versions.with_format(next)),
             ..self
         }
     }
 
-    /// Returns the versions of the service that the program can execute.
+    /// The service versions that this build can execute.
     pub fn versions(&self) -> &Arc<Versions> {
         &self.versions
     }
 
-    /// Creates the initial state for the node with this id.
     pub(super) fn make(&self, id: u16) -> Box<dyn Machine> {
         (self.make)(id)
     }
 
-    /// Creates an applier that belongs to no node, into which a command can load a backup.
+    /// Creates a standalone applier for loading a backup.
     pub(crate) fn offline_applier(&self, me: NodeId) -> Applier {
         let mut config = ApplierConfig {
             format: self.versions.own().format(),
@@ -97,8 +91,7 @@ impl Program {
         Applier::new(self.make(0), config)
     }
 
-    /// Returns the function that classifies a request as a read or a write, given the service
-    /// version in force and the request's body.
+    /// The classifier takes the active version and the request body.
     pub(super) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.classify
     }

@@ -1,4 +1,4 @@
-//! Everything that makes one client act: its application, and the events of the world.
+//! Drives a single client.
 
 use std::time::Duration;
 
@@ -23,8 +23,7 @@ use crate::world::datagram::Datagram;
 use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 
-/// A handle that acts as the application of one client: it submits operations, and takes their
-/// results.
+/// Plays the part of a client's application.
 pub struct ClientMut<'a> {
     number: usize,
     clients: &'a mut Clients,
@@ -47,15 +46,13 @@ impl<'a> ClientMut<'a> {
         }
     }
 
-    // Operations.
-
     /// Submits an operation.
     pub fn submit(&mut self, class: Class, body: impl Into<Bytes>) -> Ticket {
         self.try_submit(class, body)
             .expect("the client has not reached its limits")
     }
 
-    /// Submits an operation of a client that may have reached its limits.
+    /// Submits an operation, unless the client is at its limits.
     ///
     /// # Errors
     /// See [`SubmitError`].
@@ -69,8 +66,7 @@ impl<'a> ClientMut<'a> {
         submitted
     }
 
-    /// Submits several operations before the client sends anything, so that they may share one
-    /// request (a bundle).
+    /// Submits several operations before sending anything, so that they can be bundled.
     pub fn submit_together(
         &mut self,
         operations: impl IntoIterator<Item = (Class, Bytes)>,
@@ -81,8 +77,8 @@ impl<'a> ClientMut<'a> {
         tickets.expect("the client has not reached its limits")
     }
 
-    /// Submits an operation whose caller has already waited for the time `waited`, which counts
-    /// towards its deadline. The client sends nothing before it is [driven](Self::drive).
+    /// Queues an operation with `waited` already counted against its deadline. Nothing is sent
+    /// until [`drive`](Self::drive).
     ///
     /// # Errors
     /// See [`SubmitError`].
@@ -102,12 +98,9 @@ impl<'a> ClientMut<'a> {
             .submit_since(local, since, class, body.clone())?;
 
         if self.cx.config.checks {
-            host.own_fate().submitted(
-                ticket,
-                class,
-                body.clone(),
-                since + self.cx.config.client.timeout,
-            );
+            let deadline = since + self.cx.config.client.timeout;
+            host.own_fate()
+                .submitted(ticket, class, body.clone(), deadline);
         }
         if let Some(recording) = self.cx.observer.recording() {
             recording.invoked(now, client, ticket, class, body);
@@ -116,31 +109,28 @@ impl<'a> ClientMut<'a> {
         Ok(ticket)
     }
 
-    /// Makes the client give up an operation.
+    /// Cancels an operation.
     pub fn cancel(&mut self, ticket: Ticket) {
         self.call(|endpoint, now| _ = endpoint.cancel(now, ticket));
     }
 
-    /// Makes the client end its session.
+    /// Closes the session.
     pub fn close(&mut self) {
         self.call(Endpoint::close);
     }
 
-    /// Lets the client end its session, such that the service learns that it has expired.
+    /// Abandons the session, which the service sees as an expiry.
     pub fn abandon(&mut self) {
         self.call(Endpoint::abandon);
     }
 
-    // Results.
-
-    /// Takes the completions since the last call, with their times.
+    /// Drains the timestamped completions.
     pub fn take_completions(&mut self) -> Vec<(Instant, Completion)> {
         self.clients.take_completions(self.number)
     }
 
-    /// Returns the index that the service has seen for a completed operation within its bundle (a
-    /// log entry with several operations). `None` if the entry that the reply names is no bundle
-    /// with that operation.
+    /// The index that the service saw for a completed operation, if its entry is a bundle
+    /// containing it.
     pub(crate) fn number_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
         let name = self.host().own_fate().name(completion.ticket)?;
         self.cx.checkers[0]
@@ -148,7 +138,7 @@ impl<'a> ClientMut<'a> {
             .within(completion.entry_index?, name)
     }
 
-    /// Takes the messages and other events of the service since the last call, with their times.
+    /// Drains the timestamped events from the service.
     pub fn take_events(&mut self) -> Vec<(Instant, Event)> {
         self.take_events_with_sessions()
             .into_iter()
@@ -156,28 +146,24 @@ impl<'a> ClientMut<'a> {
             .collect()
     }
 
-    /// Does the same as [`take_events`](Self::take_events), and adds the session that was open at
-    /// each time.
+    /// Like [`take_events`](Self::take_events), with the session that was open for each.
     pub(crate) fn take_events_with_sessions(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
         self.host().take_events()
     }
 
-    /// Sets whether the application ignores the service's events. Ignored messages are not
-    /// acknowledged.
+    /// Stops or resumes reading events. Unread events aren't acknowledged.
     pub fn ignore_events(&mut self, ignores: bool) {
         self.host().ignore_events(ignores);
         self.drive();
     }
 
-    /// Sets whether the application takes its events only when a new session has opened.
+    /// A slow application reads events only when a new session opens.
     pub(crate) fn set_slow(&mut self, is_slow: bool) {
         self.host().set_slow(is_slow);
         self.drive();
     }
 
-    // The host of an operator.
-
-    /// Starts the process for an operator's command. Returns the host's previous endpoint.
+    /// Starts a process for an operator's command, and returns the previous endpoint.
     pub(crate) fn begin_command(&mut self, name: &'static str, node: Option<u16>) -> Endpoint {
         self.cx.tally.count("operator_commands");
         self.cx.record(EventKind::Command {
@@ -190,43 +176,36 @@ impl<'a> ClientMut<'a> {
         self.end_command()
     }
 
-    /// Ends the process of an operator's command, and returns its endpoint. The host gets a new
-    /// endpoint, which sends nothing by itself.
+    /// Replaces the command's endpoint with an idle one, and returns it.
     pub(crate) fn end_command(&mut self) -> Endpoint {
-        // No process is left to read them.
+        // Discard completions, since their process is gone.
         self.take_completions();
 
         let nodes = (1..)
             .zip(self.fabric.routes())
             .map(|(id, addresses)| (NodeId(id), addresses.requests))
             .collect();
-        let seed = stream(
-            self.cx.config.seed,
-            "command",
-            self.cx.tally.counted("operator_commands"),
-        )
-        .random();
+        let command_number = self.cx.tally.counted("operator_commands");
+        let seed = stream(self.cx.config.seed, "command", command_number).random();
         self.clients
             .host_mut(self.number)
             .replace_process(nodes, seed, &self.cx.config)
     }
 
-    // Input and output.
-
-    /// Calls the endpoint with the time of its clock, and executes its outputs.
+    /// Calls the endpoint with its local time, then drives it.
     pub(crate) fn call(&mut self, call: impl FnOnce(&mut Endpoint, Instant)) {
         let local = self.local_now();
         call(self.host().endpoint_mut(), local);
         self.drive();
     }
 
-    /// Handles a datagram that reaches the client.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
         let Some(Datagram { from, packet, .. }) =
             self.fabric.open(datagram, self.cx.date(), self.cx)
         else {
             return;
         };
+
         let local = self.local_now();
         let host = self.clients.host_mut(self.number);
         if self.cx.config.checks {
@@ -237,7 +216,7 @@ impl<'a> ClientMut<'a> {
         self.drive();
     }
 
-    /// Executes all outputs of the client, and schedules its next timeout.
+    /// Handles the client's outputs and schedules its next timeout.
     pub fn drive(&mut self) {
         let number = self.number;
         let me = Party::Client(number);
@@ -245,21 +224,20 @@ impl<'a> ClientMut<'a> {
         let local = self.local_now();
         let date = self.cx.date();
         let key_due = match self.fabric.seals_mut() {
-            Some(seals) => seals.follow_key(
-                number,
-                self.clients.host_mut(number).endpoint_mut(),
-                local,
-                date,
-            ),
+            Some(seals) => {
+                let endpoint = self.clients.host_mut(number).endpoint_mut();
+                seals.follow_key(number, endpoint, local, date)
+            }
             None => Instant::FAR_FUTURE,
         };
 
         loop {
             let host = self.clients.host_mut(number);
             let output = host.poll_output(now, local);
-            if host.has_event_of(now) {
+            if host.has_event_at(now) {
                 self.cx.exchanges.end();
             }
+
             match output {
                 EndpointOutput::Transmit { to, packet } => self.send(local, to, packet),
                 EndpointOutput::Done(completion) => self.complete(completion),
@@ -275,11 +253,10 @@ impl<'a> ClientMut<'a> {
         }
     }
 
-    /// Checks and sends a packet of the client, whose clock shows `local`.
     fn send(&mut self, local: Instant, to: Recipient, packet: Bytes) {
         let address = client_address(self.number);
         let host = self.clients.host_mut(self.number);
-        // Behind a router no client has a session, and each node has its own checkers.
+        // Behind a router, each node has its own checkers, but then no client has a session.
         self.cx.checkers[0].client_sends(address, &packet);
         if self.cx.config.checks {
             self.cx.judge(host.check_packet(local, &packet));
@@ -293,7 +270,7 @@ impl<'a> ClientMut<'a> {
             }
             (Recipient::Group, Receivers::Unicast(members)) => {
                 for &to in members {
-                    // The client treats a gateway as a single server.
+                    // To the client, a gateway is a single server.
                     let via = if to == gateway_address() {
                         Via::Unicast
                     } else {
@@ -306,8 +283,8 @@ impl<'a> ClientMut<'a> {
         }
     }
 
-    /// Keeps a completion for the application. It is checked and recorded, unless it belongs to an
-    /// operator's command.
+    /// Queues a completion for the application. Those of operators' commands aren't checked or
+    /// recorded.
     fn complete(&mut self, completion: Completion) {
         let client = self.number;
         let now = self.cx.now();
@@ -317,6 +294,7 @@ impl<'a> ClientMut<'a> {
             if let Some(recording) = self.cx.observer.recording() {
                 recording.ended(now, client, &completion);
             }
+
             let outcome = outcome_name(&completion.outcome);
             self.cx.record(EventKind::Ended {
                 client,
@@ -329,6 +307,7 @@ impl<'a> ClientMut<'a> {
                 .answered(now, completion.entry_index);
             self.cx.exchanges.end();
         }
+
         self.clients.complete(client, now, completion);
     }
 

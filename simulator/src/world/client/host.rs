@@ -1,4 +1,4 @@
-//! The host of a client: its endpoint, and the results that its application has received.
+//! A client's endpoint, its results and its checkers.
 
 use std::time::Duration;
 
@@ -22,21 +22,20 @@ use crate::world::time::clock::Clock;
 use crate::world::time::timer::Timer;
 use crate::{bundles, checkers};
 
-/// A host with one client, which runs as long as the world.
+/// A host whose client runs for the lifetime of the world.
 pub(crate) struct ClientHost {
     endpoint: Endpoint,
     timer: Timer,
     completions: Vec<(Instant, Completion)>,
-    /// Events that the application has taken, each with its time and its session id.
+    /// Events read by the application, with their time and session.
     events: Vec<(Instant, Option<u64>, Event)>,
-    /// Whether the application takes no events.
     ignores_events: bool,
-    /// Whether the application takes events only when a new session has opened.
+    /// Whether the application reads events only when a new session opens.
     is_slow: bool,
-    /// The session that was open when the endpoint last had no output.
+    /// The session that was open when the endpoint last went idle.
     session: Option<u64>,
-    /// The session of the events that a slow application has not taken.
-    unread: Option<u64>,
+    /// The session that a slow application's unread events came from.
+    unread_session: Option<u64>,
     self_check: SelfCheck,
     own_fate: OwnFate,
     outcomes: Outcomes,
@@ -44,7 +43,6 @@ pub(crate) struct ClientHost {
 }
 
 impl ClientHost {
-    /// Creates the client `number` of a new world.
     pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
         let seed = stream(world.seed, "client", number as u64).random();
         let sessions = world.client.sessions && number >= world.plain_clients;
@@ -58,35 +56,31 @@ impl ClientHost {
         } else {
             world.client.nonce_seed
         };
-        let rid_count = world
-            .rid_count
-            .filter(|_| sessions)
-            .unwrap_or(world.client.rid_count);
+        let rid_count = match world.rid_count {
+            Some(count) if sessions => count,
+            _ => world.client.rid_count,
+        };
+        let config = ClientConfig {
+            sessions,
+            client_hello,
+            nonce_seed,
+            rid_count,
+            ..world.client.clone()
+        };
+
+        let mut clock_rng = stream(world.seed, "client clock", number as u64);
         let mut timer = Timer::default();
-        timer.start(Clock::start(
-            Instant::ZERO,
-            world.clocks,
-            &mut stream(world.seed, "client clock", number as u64),
-        ));
+        timer.start(Clock::start(Instant::ZERO, world.clocks, &mut clock_rng));
+
         Self {
-            endpoint: Endpoint::new(
-                ClientConfig {
-                    sessions,
-                    client_hello,
-                    nonce_seed,
-                    rid_count,
-                    ..world.client.clone()
-                },
-                contacts(world),
-                seed,
-            ),
+            endpoint: Endpoint::new(config, contacts(world), seed),
             timer,
             completions: Vec::new(),
             events: Vec::new(),
             ignores_events: false,
             is_slow: false,
             session: None,
-            unread: None,
+            unread_session: None,
             self_check: SelfCheck::new(Party::Client(number)),
             own_fate: OwnFate::new(number),
             outcomes: Outcomes::new(number),
@@ -94,8 +88,7 @@ impl ClientHost {
         }
     }
 
-    /// Replaces the endpoint by that of an operator's new process, whose configuration lists
-    /// `nodes`. Returns the former endpoint.
+    /// Swaps in a fresh operator endpoint configured with `nodes`, and returns the old one.
     pub(super) fn replace_process(
         &mut self,
         nodes: Vec<(NodeId, Address)>,
@@ -111,18 +104,12 @@ impl ClientHost {
             packet_max: world.client.packet_max,
             ..ClientConfig::default()
         };
-        std::mem::replace(
-            &mut self.endpoint,
-            Endpoint::new(
-                config,
-                Contacts {
-                    epoch: 0,
-                    nodes,
-                    ..contacts(world)
-                },
-                seed,
-            ),
-        )
+        let contacts = Contacts {
+            epoch: 0,
+            nodes,
+            ..contacts(world)
+        };
+        std::mem::replace(&mut self.endpoint, Endpoint::new(config, contacts, seed))
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -141,33 +128,39 @@ impl ClientHost {
         &mut self.timer
     }
 
-    /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of
-    /// the world. Before it returns a timeout, the application takes all pending events, unless it
-    /// ignores them, or is slow and no new session has opened.
+    /// Polls the endpoint, letting the application read pending events before a timeout is
+    /// returned. `now` is world time and `local` is the client's.
     pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
         loop {
             let output = self.endpoint.poll_output(local);
             if !matches!(output, EndpointOutput::Timeout(..)) {
                 return output;
             }
+
             let session = self.endpoint.core().session();
-            let waits = self.ignores_events
-                || self.is_slow && (session.is_none() || session == self.session);
-            let Some(event) = (!waits).then(|| self.endpoint.poll_event()).flatten() else {
-                self.unread = self
-                    .unread
-                    .or(session)
-                    .filter(|_| self.is_slow && self.endpoint.core().has_event());
+            let has_new_session = session.is_some() && session != self.session;
+            let reads_events = !self.ignores_events && (!self.is_slow || has_new_session);
+            let event = if reads_events {
+                self.endpoint.poll_event()
+            } else {
+                None
+            };
+            let Some(event) = event else {
+                self.unread_session = if self.is_slow && self.endpoint.core().has_event() {
+                    self.unread_session.or(session)
+                } else {
+                    None
+                };
                 self.session = session;
                 return output;
             };
-            let session = self.unread.or(session);
+
+            let session = self.unread_session.or(session);
             self.session_use.took(session, &event);
             self.events.push((now, session, event));
         }
     }
 
-    /// Keeps a completion until [`take_completions`](Self::take_completions).
     pub(super) fn complete(&mut self, now: Instant, completion: Completion) {
         self.own_fate.ended(completion.ticket);
         self.completions.push((now, completion));
@@ -181,13 +174,12 @@ impl ClientHost {
         std::mem::take(&mut self.completions)
     }
 
-    /// Takes the events since the last call, each with its time and its session.
     pub(super) fn take_events(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
         std::mem::take(&mut self.events)
     }
 
-    /// Returns whether the application has taken an event at the moment `now`.
-    pub(super) fn has_event_of(&self, now: Instant) -> bool {
+    /// Whether the application read an event at `now`.
+    pub(super) fn has_event_at(&self, now: Instant) -> bool {
         self.events.last().is_some_and(|(at, ..)| *at == now)
     }
 
@@ -203,7 +195,6 @@ impl ClientHost {
         &mut self.own_fate
     }
 
-    /// Hands a datagram to the client, whose clock shows `local`, and checks its immediate effect.
     pub(super) fn receive_checked(
         &mut self,
         local: Instant,
@@ -219,33 +210,37 @@ impl ClientHost {
         self.session_use.received(packet, self.endpoint.core())
     }
 
-    /// Checks a packet that the client sends when its clock shows `local`.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
         self.own_fate
             .sends(packet, |header| core.ticket_of(header))?;
         for (header, body) in bundles::operations(packet) {
-            // Pulls and inquiries have a session and an entry index.
-            if !header.first
-                || header.extensions.session.is_some() && header.extensions.entry_index.is_some()
-            {
+            // Pulls and inquiries carry both a session and an entry index.
+            let extensions = &header.extensions;
+            let is_pull_or_inquiry =
+                extensions.session.is_some() && extensions.entry_index.is_some();
+            if !header.first || is_pull_or_inquiry {
                 continue;
             }
-            // Probes and session updates hold no rid, so an operation may have theirs by now.
+            // Probes and session updates don't reserve their rid, so an operation may be using it
+            // by now.
             let is_operation =
-                !header.extensions.admin && header.extensions.session.is_none_or(|of| of.seq != 0);
+                !extensions.admin && extensions.session.is_none_or(|session| session.seq != 0);
             let ticket = core
                 .ticket_of(&header)
                 .filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
             let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
-            ticket.map_or(Ok(()), |ticket| self.outcomes.sends(local, ticket, &header))?;
+
+            if let Some(ticket) = ticket {
+                self.outcomes.sends(local, ticket, &header)?;
+            }
             self.session_use
                 .sends(local, &header, body, is_new, core.config())?;
         }
         Ok(())
     }
 
-    /// Checks a completion before it is [kept](Self::complete).
+    /// Must be called before [`complete`](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
         if let Some(first) = self.outcomes.first_packet(completion.ticket) {
             self.session_use
@@ -260,8 +255,7 @@ impl ClientHost {
         self.outcomes.ended(completion)
     }
 
-    /// Checks a client that is idle from `local` until `at`, both on its own clock. Also runs the
-    /// client's own invariant check if that is due.
+    /// Checks a client that will be idle from `local` until `at`, both on its own clock.
     pub(super) fn check(&mut self, local: Instant, at: Instant) -> checkers::Result {
         self.own_fate.waits(at)?;
         self.outcomes.waits(self.endpoint.core().cluster())?;
@@ -270,7 +264,7 @@ impl ClientHost {
     }
 }
 
-/// Returns the addresses that a client knows at first.
+/// A client's initial contacts.
 fn contacts(world: &WorldConfig) -> Contacts {
     let group = if world.has_forwarder() {
         Receivers::Unicast(vec![gateway_address()])
@@ -279,6 +273,7 @@ fn contacts(world: &WorldConfig) -> Contacts {
     } else {
         Receivers::Multicast(GROUP)
     };
+
     Contacts {
         group_id: world.node.group,
         epoch: 1,

@@ -1,4 +1,4 @@
-//! The hosts of all clients.
+//! All client hosts.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,13 @@ use r2p2::Instant;
 use super::host::ClientHost;
 use crate::world::config::WorldConfig;
 
-/// The clients of a world, numbered from 0. The hosts of operators are further clients, numbered
-/// after the others.
+/// A world's clients, numbered from 0, followed by the operators' hosts.
 pub struct Clients {
     hosts: Vec<ClientHost>,
     first_operator: usize,
-    /// The clients with completions that were not taken yet.
+    /// Clients with unread completions.
     completed: BTreeSet<usize>,
-    /// Highest log index in any successful reply that a client has received.
+    /// The highest log index in any successful reply.
     acknowledged: LogIndex,
 }
 
@@ -32,39 +31,38 @@ impl Clients {
         }
     }
 
-    /// Returns the number of clients, without those of operators.
+    /// The number of clients, excluding operators.
     pub fn count(&self) -> usize {
         self.first_operator
     }
 
-    /// Returns the endpoints of all clients, without those of operators.
+    /// The clients' endpoints, excluding operators.
     pub fn iter(&self) -> impl Iterator<Item = &Endpoint> {
         self.hosts[..self.first_operator]
             .iter()
             .map(ClientHost::endpoint)
     }
 
-    /// Returns the number of the client on which the commands of this `operator` run.
+    /// The client that runs this operator's commands.
     pub(crate) fn of_operator(&self, operator: usize) -> usize {
         self.first_operator + operator
     }
 
-    /// Returns whether any client has completions that were not taken yet.
+    /// Whether any client has unread completions.
     pub fn has_completions(&self) -> bool {
         !self.completed.is_empty()
     }
 
-    /// Returns whether this client has completions that were not taken yet.
+    /// Whether `client` has unread completions.
     pub fn has_completions_of(&self, client: usize) -> bool {
         self.hosts[client].has_completions()
     }
 
-    /// Returns the first client with completions that were not taken yet.
+    /// The first client with unread completions.
     pub fn first_with_completions(&self) -> Option<usize> {
         self.completed.first().copied()
     }
 
-    /// Returns the highest log index in any successful reply that a client has received.
     pub(crate) fn acknowledged(&self) -> LogIndex {
         self.acknowledged
     }
@@ -81,9 +79,9 @@ impl Clients {
         client >= self.first_operator
     }
 
-    /// Keeps a completion until [`take_completions`](Self::take_completions).
     pub(super) fn complete(&mut self, client: usize, now: Instant, completion: Completion) {
-        if let (Outcome::Ok(_), Some(index)) = (&completion.outcome, completion.entry_index)
+        if let Outcome::Ok(_) = completion.outcome
+            && let Some(index) = completion.entry_index
             && !self.is_operator(client)
         {
             self.acknowledged = self.acknowledged.max(index);

@@ -1,4 +1,4 @@
-//! The clients, including those on which operators run their commands.
+//! Simulated clients, including those that run operators' commands.
 
 pub(super) mod handle;
 mod host;

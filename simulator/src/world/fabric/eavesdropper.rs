@@ -1,7 +1,7 @@
-//! An attacker without a key, who records encrypted datagrams and replays them later.
+//! A keyless attacker who records sealed datagrams and replays them.
 //!
-//! A copy goes to the same receiver or to another one, from the same address or another one, and
-//! unchanged or altered. It arrives at once, so it may overtake its original.
+//! A replay may have a different receiver or source, or be tampered with. It arrives immediately,
+//! so it can overtake the original.
 
 use std::net::Ipv4Addr;
 
@@ -16,25 +16,24 @@ use crate::checkers::sealed::forwarded_range;
 use crate::flight::Party;
 use crate::world::datagram::Datagram;
 
-/// The attacker's own address.
-const OWN: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
-/// Maximum number of recorded datagrams. The older half is then dropped.
+const ATTACKER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
+/// At this size, the older half of the recording is discarded.
 const RECORDED_MAX: usize = 1 << 15;
-/// Maximum number of datagrams in one attack.
+/// Maximum datagrams per attack.
 const BURST: usize = 32;
 
-/// The datagrams that the attacker has recorded, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Eavesdropper {
+    /// Oldest first, including datagrams that never arrived.
     recorded: Vec<Datagram>,
 }
 
 impl Eavesdropper {
-    /// Records a datagram on its way to one receiver, whether it arrives or not.
     pub(super) fn record(&mut self, datagram: &Datagram) {
         if datagram.sealed.is_none() || datagram.to == Party::Raw {
             return;
         }
+
         if self.recorded.len() == RECORDED_MAX {
             self.recorded.drain(..RECORDED_MAX / 2);
         }
@@ -42,14 +41,15 @@ impl Eavesdropper {
             .push(datagram.copy_for(datagram.to, datagram.address));
     }
 
-    /// Draws the datagrams of one attack.
+    /// Generates a burst of replays.
     pub(super) fn attack(&self, rng: &mut SmallRng) -> Vec<Datagram> {
         let all = &self.recorded;
         let Some(victim) = all.choose(rng).map(|datagram| datagram.to) else {
             return Vec::new();
         };
+
         let chosen: Vec<&Datagram> = match rng.random_range(0..4) {
-            // Some of the latest datagrams are still on their way.
+            // Some of the latest are still in flight.
             0 => all.iter().rev().take(BURST).collect(),
             1 => all[rng.random_range(0..all.len())..]
                 .iter()
@@ -61,6 +61,7 @@ impl Eavesdropper {
                 .choose_multiple(rng, BURST),
             _ => all.choose_multiple(rng, BURST).collect(),
         };
+
         chosen
             .into_iter()
             .map(|datagram| self.vary(datagram, rng))
@@ -70,8 +71,10 @@ impl Eavesdropper {
     fn vary(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
         let mut copy = original.copy_for(original.to, original.address);
         let other = &self.recorded[rng.random_range(0..self.recorded.len())];
+
         if rng.random_bool(0.25) {
-            (copy.to, copy.address) = (other.to, other.address);
+            copy.to = other.to;
+            copy.address = other.address;
             // Multicast reaches only nodes and aggregators.
             copy.via = if rng.random_bool(0.5) {
                 other.via
@@ -81,36 +84,36 @@ impl Eavesdropper {
         }
         if rng.random_bool(0.25) {
             copy.from = if rng.random_bool(0.5) {
-                OWN
+                ATTACKER
             } else {
                 other.from
             };
         }
         if rng.random_bool(0.2) {
-            (copy.sealed, copy.is_corrupt) = (Some(alter(original.wire(), rng).into()), true);
+            copy.sealed = Some(alter(original.wire(), rng).into());
+            copy.is_corrupt = true;
         }
         copy
     }
 }
 
-/// Flips a bit of an encrypted packet, or cuts off its end. The header extension *forwarded* stays
-/// as it is, because it is not authenticated.
+/// Truncates a sealed packet or flips a bit, avoiding the unauthenticated *forwarded* extension.
 pub(super) fn alter(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
     let end = match rng.random_range(0..8) {
         0 => return wire.slice(..rng.random_range(0..wire.len())),
-        // The header has most of the fields.
+        // Favour the header, where most fields are.
         1..5 => wire
             .get(1)
             .map_or(wire.len(), |len| usize::from(*len))
             .clamp(1, wire.len()),
         _ => wire.len(),
     };
-    let at = rng.random_range(0..end);
+
+    let mut at = rng.random_range(0..end);
+    if forwarded_range(wire).contains(&at) {
+        at = wire.len() - 1;
+    }
     let mut bytes = wire.to_vec();
-    bytes[if forwarded_range(wire).contains(&at) {
-        wire.len() - 1
-    } else {
-        at
-    }] ^= 1 << rng.random_range(0..8);
+    bytes[at] ^= 1 << rng.random_range(0..8);
     bytes.into()
 }

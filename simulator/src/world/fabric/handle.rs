@@ -1,4 +1,4 @@
-//! Faults of the network, and datagrams from outside the world.
+//! Network faults and injected traffic.
 
 use std::ops::{Deref, DerefMut};
 
@@ -9,6 +9,7 @@ use rand::rngs::SmallRng;
 
 use super::imposter::Imposter;
 use super::nat::Nat;
+use super::outside::Export;
 use super::path::Fabric;
 use super::transit::Transit;
 use crate::addresses::{GROUP, PEER_GROUP};
@@ -18,10 +19,9 @@ use crate::network::NetworkConfig;
 use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 
-/// A handle that changes the network of a world, or sends datagrams into it.
+/// Controls a world's network.
 ///
-/// It dereferences to the [`Transit`], which has the rules for [losing](Transit::lose_when)
-/// selected datagrams.
+/// Dereferences to [`Transit`], which holds the rules for [dropping](Transit::lose_when) datagrams.
 pub struct NetworkMut<'a> {
     fabric: &'a mut Fabric,
     cx: &'a mut Context,
@@ -32,68 +32,60 @@ impl<'a> NetworkMut<'a> {
         Self { fabric, cx }
     }
 
-    // Faults.
-
-    /// Drops everything that one party sends to another.
+    /// Blocks traffic in one direction.
     pub fn block(&mut self, from: Party, to: Party) {
         if self.fabric.transit_mut().block(from, to) {
             self.cx.record(EventKind::Blocked { from, to, more: 0 });
         }
     }
 
-    /// Cuts a node off from all other nodes, clients and aggregators, except for the nodes in
-    /// `friends`.
+    /// Cuts a node off from clients, aggregators, and all nodes except `friends`.
     pub fn isolate(&mut self, id: u16, friends: &[u16]) {
-        for other in self
-            .cx
-            .nodes_and_clients()
-            .chain((0..self.cx.config.aggregators).map(Party::Aggregator))
-        {
-            let friend =
+        let aggregators = (0..self.cx.config.aggregators).map(Party::Aggregator);
+        for other in self.cx.nodes_and_clients().chain(aggregators) {
+            let is_friend =
                 matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
-            if !friend {
+            if !is_friend {
                 self.block(Party::Node(id), other);
                 self.block(other, Party::Node(id));
             }
         }
     }
 
-    /// Reverts [`block`](Self::block), [`isolate`](Self::isolate),
-    /// [`lose_when`](Transit::lose_when) and [`impersonate`](Self::impersonate).
+    /// Undoes [`block`](Self::block), [`isolate`](Self::isolate), [`lose_when`](Transit::lose_when)
+    /// and [`impersonate`](Self::impersonate).
     pub fn heal(&mut self) {
         self.fabric.transit_mut().heal();
         self.fabric.set_imposter(None);
         self.cx.record(EventKind::Healed);
     }
 
-    /// Changes the network's configuration.
+    /// Reconfigures the network.
     pub fn set_config(&mut self, config: NetworkConfig) {
         self.fabric.transit_mut().set_config(config);
         self.cx
             .record_with(EventKind::NetworkChanged, || config.to_string());
     }
 
-    /// Puts a client behind a new NAT, or behind none. Its public address changes, unless it had no
-    /// NAT and gets none.
+    /// Replaces or removes a client's NAT, changing its public address.
     pub fn set_nat(&mut self, client: usize, nat: Option<Nat>) {
         self.fabric.translation_mut(client).reset(nat);
     }
 
-    /// Delivers now a datagram that a `lose_when` rule has intercepted earlier. It meets no further
-    /// network faults. `packet` and `wire` are the fields of its [`Flight`](crate::Flight).
+    /// Delivers a [`Flight`](crate::Flight) intercepted by a `lose_when` rule, immediately and
+    /// without further faults.
     pub fn arrive_late(&mut self, from: Address, to: Address, packet: Bytes, wire: Bytes) {
         let sender = self.cx.party(from);
-        let datagram = Datagram::new(
+        let mut datagram = Datagram::new(
             self.cx.now(),
             (sender, from),
             (self.cx.party(to), to),
             Via::Unicast,
             packet,
         );
-        let datagram = Datagram {
-            sealed: self.cx.config.seals.then(|| Box::new(wire)),
-            ..datagram
-        };
+        if self.cx.config.seals {
+            datagram.sealed = Some(Box::new(wire));
+        }
         self.fabric.transit_mut().bypass(
             sender,
             datagram,
@@ -102,43 +94,43 @@ impl<'a> NetworkMut<'a> {
         );
     }
 
-    // Attackers.
-
-    /// Injects invalid messages before the fraction `share` of the messages that nodes and
-    /// aggregators receive from each other, until [`heal`](Self::heal).
+    /// Injects invalid messages ahead of a fraction `share` of internal messages, until
+    /// [`heal`](Self::heal).
     pub fn impersonate(&mut self, share: f64) {
-        self.fabric
-            .set_imposter((share > 0.0).then(|| Imposter::new(share, &self.cx.config)));
+        let imposter = if share > 0.0 {
+            Some(Imposter::new(share, &self.cx.config))
+        } else {
+            None
+        };
+        self.fabric.set_imposter(imposter);
     }
 
-    /// Lets an attacker without a key replay some of the encrypted datagrams of the run.
+    /// Has a keyless attacker replay some of the run's sealed datagrams.
     pub fn replay(&mut self, rng: &mut SmallRng) {
         self.fabric.replay(rng, self.cx);
     }
 
-    // Addresses outside the world.
-
-    /// Sends a datagram from an address outside the world to one address.
+    /// Sends a datagram from an external address.
     pub fn send_raw(&mut self, from: Address, to: Address, packet: Bytes) {
         self.fabric
             .transmit((Party::Raw, from), to, Via::Unicast, packet, self.cx);
     }
 
-    /// Sends a datagram from an address outside the world to the request group of all nodes.
+    /// Multicasts a request from an external address.
     pub fn send_raw_to_group(&mut self, from: Address, packet: Bytes) {
         self.fabric
             .multicast((Party::Raw, from), GROUP, packet, self.cx);
     }
 
-    /// Takes the datagrams that have arrived at an address outside the world.
+    /// Drains the datagrams received at an external address.
     pub fn mailbox(&mut self, address: Address) -> Vec<Bytes> {
         self.fabric.outside_mut().take_mail(address)
     }
 
-    /// Passes to the network of another world what this one has sent to it since the last call: all
-    /// multicast, and replies to its hosts. The first call only connects the worlds.
+    /// Forwards this world's multicasts, and its replies to `other`'s hosts, to `other`. The first
+    /// call only connects the worlds.
     pub fn pass_to(&mut self, mut other: NetworkMut<'_>) {
-        for (from, to, packet) in self.fabric.outside_mut().take_exports() {
+        for Export { from, to, packet } in self.fabric.outside_mut().take_exports() {
             other.cx.observer.faults_mut().of_neighbour += 1;
             match to {
                 GROUP | PEER_GROUP => {

@@ -1,7 +1,7 @@
-//! Invalid messages from the addresses of nodes and aggregators: copies of real messages with one
-//! field that docs/internals/protocol/messages.md forbids, and messages that make no sense at
-//! present. Every receiver must refuse them without changing its state. A node must also count most
-//! kinds as refused.
+//! Injects invalid internal messages, and checks that they have no effect.
+//!
+//! Each is a real message with a field that docs/internals/protocol/messages.md forbids, or one
+//! that makes no sense in the receiver's state. Nodes must also count most kinds as rejected.
 
 use std::net::Ipv4Addr;
 
@@ -23,27 +23,22 @@ use crate::flight::{Party, internal, internal_packets, message};
 use crate::streams::stream;
 use crate::world::config::WorldConfig;
 
-/// An address that belongs to no node.
-const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
+const UNKNOWN_PEER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
 
-/// A number so high that no real message contains it, but still within the protocol's limit.
+/// Within the protocol's limit, but larger than in any real message.
 const FAR: u64 = NUMBER_MAX - 1;
-/// Number of attempts to derive an invalid message from one real message. Each draws a random
-/// defect, and most defects do not apply to the message's kind.
+/// Attempts per real message. Each picks a random defect, and most don't apply to its kind.
 const ATTEMPTS: u32 = 6;
 
-/// Source of invalid messages.
 #[derive(Debug)]
 pub(crate) struct Imposter {
-    /// Fraction of the real messages before which invalid ones are injected, from 0 to 1.
+    /// Fraction of real messages that are preceded by invalid ones.
     share: f64,
-    /// Number of hosts in the world.
     hosts: u16,
     rng: SmallRng,
 }
 
 impl Imposter {
-    /// Creates a source that injects invalid messages before the fraction `share` of the real ones.
     pub(super) fn new(share: f64, world: &WorldConfig) -> Self {
         Self {
             share,
@@ -52,8 +47,7 @@ impl Imposter {
         }
     }
 
-    /// At random, hands invalid messages to a node that is about to receive `packet` from `sender`,
-    /// and checks that they have no effect. `node` is `None` if the node does not run.
+    /// May attack a node that is about to receive `packet`. `node` is `None` if it isn't running.
     pub(crate) fn deceive_node(
         &mut self,
         now: Instant,
@@ -68,6 +62,7 @@ impl Imposter {
         if sender == receiver || attempts == 0 || !is_author(sender, packet) {
             return Ok(());
         }
+
         for _ in 0..attempts {
             // A node with a stale store ignores most messages without counting them.
             if node.stale_store().is_some() {
@@ -77,9 +72,12 @@ impl Imposter {
             else {
                 continue;
             };
-            let before = (state(node), refused(node));
+
+            let state_before = state(node);
+            let refused_before = refused(node);
             node.handle_peer_packet(now, invalid.from, &invalid.packet);
-            if before.0 != state(node) || invalid.is_counted && before.1 == refused(node) {
+            let went_uncounted = invalid.is_counted && refused(node) == refused_before;
+            if state(node) != state_before || went_uncounted {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver,
                     what: invalid.what,
@@ -89,8 +87,7 @@ impl Imposter {
         Ok(())
     }
 
-    /// At random, hands invalid messages to the aggregator `number`, which is about to receive
-    /// `packet`, and checks that it accepts none.
+    /// May attack an aggregator that is about to receive `packet`.
     pub(crate) fn deceive_aggregator(
         &mut self,
         now: Instant,
@@ -107,24 +104,25 @@ impl Imposter {
                 counters.appends_accepted,
             )
         };
+
         for _ in 0..self.attempts(packet) {
-            let Some((from, packet, what)) = for_aggregator(&mut self.rng, from, packet) else {
+            let Some(invalid) = for_aggregator(&mut self.rng, from, packet) else {
                 continue;
             };
+
             let before = accepted(core.totals());
-            core.handle_packet(now, from, &packet);
+            core.handle_packet(now, invalid.from, &invalid.packet);
             if accepted(core.totals()) != before {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver: Party::Aggregator(number),
-                    what,
+                    what: invalid.what,
                 });
             }
         }
         Ok(())
     }
 
-    /// Draws the number of attempts to make an invalid message from the real `packet`. Rare kinds
-    /// of messages always get attempts.
+    /// Rare kinds of message are always attacked.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
             internal(packet),
@@ -138,19 +136,17 @@ impl Imposter {
     }
 }
 
-/// An invalid message.
 struct Invalid {
     from: Address,
     packet: Bytes,
-    /// Description of the mistake in the message.
+    /// Describes the defect.
     what: &'static str,
-    /// Whether the receiver counts the message as refused.
+    /// Whether the receiver must count the message as rejected.
     is_counted: bool,
 }
 
-/// Returns whether `sender` has written the message in `packet` itself. An aggregator also forwards
-/// the Appends of a leader, and an attacker replays messages from any address. A change that is
-/// invalid for the apparent sender may be valid for the author.
+/// Whether `sender` wrote the message itself. Aggregators forward Appends and attackers replay from
+/// any address, so a change that is invalid for the apparent sender may be valid for the author.
 fn is_author(sender: Party, packet: &Bytes) -> bool {
     message(packet).is_some_and(|(envelope, _)| match sender {
         Party::Node(id) => envelope.from.node() == NodeId(id),
@@ -159,7 +155,7 @@ fn is_author(sender: Party, packet: &Bytes) -> bool {
     })
 }
 
-/// Makes an invalid message for a node from a real one.
+/// Derives an invalid message for a node from a real one.
 fn for_node(
     rng: &mut SmallRng,
     node: &Node,
@@ -184,8 +180,9 @@ fn for_node(
             | Message::Probed(_)
             | Message::RepairReply(_)
     );
-    let mut at = from;
-    let mut tail = Tail::Whole;
+
+    let mut source = from;
+    let mut damage = Damage::None;
     let mut is_counted = true;
     let what = match rng.random_range(0..23) {
         0 => {
@@ -200,13 +197,15 @@ fn for_node(
             envelope.group = GroupId(envelope.group.0 ^ 1);
             "another group id"
         }
-        // A member that has just moved is a stranger, whose membership counts with any boot id.
+        // A member that just moved is an unknown peer, whose Members message is valid with any boot
+        // id.
         3 if is_node && node.has_heard(sender) && !matches!(message, Message::Members(_)) => {
             envelope.boot_id ^= 1;
             "another boot id"
         }
         4 if is_node && !matches!(message, Message::Members(_)) => {
-            // The very next incarnation may have become a member while this message was under way.
+            // The next incarnation may have joined while this message was in flight, so skip well
+            // past it.
             envelope.from = MemberId::new(
                 sender.node(),
                 Incarnation(sender.incarnation().0.saturating_add(1000)),
@@ -214,10 +213,11 @@ fn for_node(
             "a later incarnation"
         }
         5 => {
-            envelope.from = MemberId::new(
-                NodeId(u16::from(!is_node)),
-                Incarnation(u32::from(!is_node)),
-            );
+            envelope.from = if is_node {
+                MemberId::new(NodeId(0), Incarnation(0))
+            } else {
+                MemberId::new(NodeId(1), Incarnation(1))
+            };
             "a node id that messages of this kind must not have"
         }
         6 => {
@@ -226,20 +226,20 @@ fn for_node(
         }
         7 if !matches!(message, Message::Members(_)) => {
             let other = peer_address(rng.random_range(1..=hosts));
-            // A node that has moved may still be accepted at its first address.
-            at = if other == peer_address(sender.node().0) || !is_node {
-                STRANGER
+            // A node that moved may still be accepted at its original address.
+            source = if other == peer_address(sender.node().0) || !is_node {
+                UNKNOWN_PEER
             } else {
                 other
             };
             "the address of another node"
         }
         8 => {
-            tail = Tail::Longer;
-            "a byte behind its end"
+            damage = Damage::Longer;
+            "a trailing byte"
         }
         9 => {
-            tail = Tail::Shorter;
+            damage = Damage::Shorter;
             "a missing byte"
         }
         10 if matches!(
@@ -247,17 +247,15 @@ fn for_node(
             Message::AppendAck(_) | Message::Vote(_) | Message::VoteReply(_)
         ) =>
         {
-            tail = Tail::Flag;
+            damage = Damage::Flag;
             "a flag out of range"
         }
-        10 if matches!(&message, Message::Bodies(bodies) if matches!(&bodies.found[..], [piece] if piece.is_whole())) =>
-        {
-            tail = if rng.random_bool(0.5) {
-                Tail::Head
+        10 if is_one_whole_body(&message) => {
+            damage = if rng.random_bool(0.5) {
+                Damage::Head
             } else {
-                Tail::Body
+                Damage::Body
             };
-
             "a damaged request"
         }
         16 if is_node && node.consensus().is_leader() => {
@@ -268,7 +266,7 @@ fn for_node(
                 index: last,
                 term: FAR,
             });
-            // The sender may have left the group, and is then ignored.
+            // The sender may have left the group, in which case it's ignored.
             is_counted = false;
             "a snapshot whose last entry the leader does not have"
         }
@@ -281,11 +279,12 @@ fn for_node(
             "the reply to a request that was not sent"
         }
         18 if node.cluster().is_complete() => {
-            envelope.cluster.0 = node.cluster().0 ^ 1 << rng.random_range(0..64);
+            envelope.cluster.0 = node.cluster().0 ^ (1 << rng.random_range(0..64));
             "another cluster id"
         }
         19 if is_node && node.consensus().is_leader() => {
-            (envelope.term, is_counted) = (node.consensus().term(), false);
+            envelope.term = node.consensus().term();
+            is_counted = false;
             message = Message::AppendAck(AppendAck {
                 matched: node.consensus().log().last() + 1,
                 ..AppendAck::default()
@@ -293,11 +292,12 @@ fn for_node(
             "an acknowledgement beyond the leader's log"
         }
         20 => {
-            let Message::SnapshotChunk(said) = &mut message else {
+            let Message::SnapshotChunk(message) = &mut message else {
                 return None;
             };
-            said.chunk.checksum ^= 1;
-            (envelope.term, is_counted) = (node.consensus().term(), false);
+            message.chunk.checksum ^= 1;
+            envelope.term = node.consensus().term();
+            is_counted = false;
             "a damaged chunk of a snapshot"
         }
         21 if node.consensus().term() > 1
@@ -322,7 +322,7 @@ fn for_node(
             "a TimeoutNow from a node that does not lead"
         }
         11 | 12 => {
-            spoil(rng, &mut message, node)?;
+            corrupt_field(rng, &mut message, node)?;
             "a number beyond the limit, or one that contradicts another"
         }
         13 if is_node && node.consensus().term() > 1 => {
@@ -348,7 +348,9 @@ fn for_node(
                 .removed
                 .insert(node.me().node(), node.me().incarnation());
             if node.cluster().is_complete() && rng.random_bool(0.5) {
-                (at, envelope.cluster.0, members.epoch) = (STRANGER, 0, members.epoch + 100);
+                source = UNKNOWN_PEER;
+                envelope.cluster.0 = 0;
+                members.epoch += 100;
             }
             message = Message::Members(members);
             is_counted = false;
@@ -356,19 +358,27 @@ fn for_node(
         }
         _ => return None,
     };
+
     Some(Invalid {
-        from: at,
-        packet: datagram(&envelope, &message, tail)?,
+        from: source,
+        packet: datagram(&envelope, &message, damage)?,
         what,
         is_counted,
     })
 }
 
-/// Makes one field of a message invalid.
-fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
-    let pick = rng.random_range(0..4);
+fn is_one_whole_body(message: &Message) -> bool {
+    let Message::Bodies(bodies) = message else {
+        return false;
+    };
+    matches!(&bodies.found[..], [piece] if piece.is_whole())
+}
+
+/// Returns `None` if the chosen defect doesn't apply to this message.
+fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
+    let pick: usize = rng.random_range(0..4);
     let is_later = rng.random_bool(0.5);
-    let leads = node.consensus().is_leader();
+    let is_leader = node.consensus().is_leader();
     match message {
         Message::Append(append) if is_later && !append.entries.0.is_empty() => {
             append.entries_term = FAR
@@ -398,35 +408,28 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
         Message::CommitNotice(notice) => notice.commit = NUMBER_MAX,
         Message::ReadRound(round) => round.commit = NUMBER_MAX,
         Message::ReadAck(ack) => ack.round = Some(NUMBER_MAX),
-        Message::Vote(vote) => {
-            *[
-                &mut vote.last,
-                &mut vote.last_term,
-                &mut vote.commit,
-                &mut vote.commit_term,
-            ][pick] = NUMBER_MAX;
-        }
+        Message::Vote(vote) => match pick {
+            0 => vote.last = NUMBER_MAX,
+            1 => vote.last_term = NUMBER_MAX,
+            2 => vote.commit = NUMBER_MAX,
+            _ => vote.commit_term = NUMBER_MAX,
+        },
         Message::VoteReply(reply) if pick < 2 => reply.commit = NUMBER_MAX,
         Message::VoteReply(reply) => reply.commit_term = NUMBER_MAX,
         Message::Installed(installed) if pick < 2 => installed.index = NUMBER_MAX,
         Message::Installed(installed) => installed.term = NUMBER_MAX,
         Message::Armed(armed) => armed.request = FAR,
-        Message::AggCommit(commit) if leads && pick < 2 => commit.arm ^= 1,
+        Message::AggCommit(commit) if is_leader && pick < 2 => commit.arm ^= 1,
         Message::AggCommit(commit) => commit.epoch = FAR,
         _ => return None,
     }
     Some(())
 }
 
-/// Makes an invalid message for an aggregator from a real one. Returns its sender's address, the
-/// datagram, and what is wrong.
-fn for_aggregator(
-    rng: &mut SmallRng,
-    from: Address,
-    packet: &Bytes,
-) -> Option<(Address, Bytes, &'static str)> {
+/// Derives an invalid message for an aggregator from a real one.
+fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<Invalid> {
     let (mut envelope, mut message) = message(packet)?;
-    let mut at = from;
+    let mut source = from;
     let what = match (rng.random_range(0..7), &mut message) {
         (0, Message::AppendAck(ack)) if ack.arm > 1 => {
             ack.arm ^= 1;
@@ -445,7 +448,7 @@ fn for_aggregator(
             "another boot id"
         }
         (4, Message::AppendAck(_) | Message::Append(_) | Message::Arm(_)) => {
-            at = STRANGER;
+            source = UNKNOWN_PEER;
             "the address of no node"
         }
         (5, _) => {
@@ -453,52 +456,62 @@ fn for_aggregator(
             "another group id"
         }
         (6, Message::Arm(arm)) => {
-            arm.members
-                .iter_mut()
-                .filter(|member| member.id == envelope.from)
-                .for_each(|member| member.voter = false);
+            for member in &mut arm.members {
+                if member.id == envelope.from {
+                    member.voter = false;
+                }
+            }
             "a leader that does not vote"
         }
         _ => return None,
     };
-    Some((at, datagram(&envelope, &message, Tail::Whole)?, what))
+
+    Some(Invalid {
+        from: source,
+        packet: datagram(&envelope, &message, Damage::None)?,
+        what,
+        is_counted: false,
+    })
 }
 
-/// How the bytes of a message are changed after it was encoded.
+/// A change made to a message after encoding.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Tail {
-    Whole,
+enum Damage {
+    None,
     Longer,
     Shorter,
-    /// The first byte after the envelope, a flag, is set to the invalid value 3.
+    /// Sets the flag after the envelope to the invalid value 3.
     Flag,
-    /// One bit is flipped in the first unacknowledged sequence number of the first request in a
-    /// `Bodies` message.
+    /// Flips a bit in the first unacknowledged seq of a `Bodies` message's first request.
     Head,
-    /// One bit of the last byte is flipped.
+    /// Flips a bit in the last byte.
     Body,
 }
 
-/// Writes a message as one datagram; `None` if it needs several.
-fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes> {
+/// Encodes a message, unless it needs more than one datagram.
+fn datagram(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
     let mut body = message.emit(envelope);
-    match tail {
-        Tail::Whole => {}
-        Tail::Longer => body.push(0),
-        Tail::Shorter => _ = body.pop(),
-        Tail::Flag => body[ENVELOPE_LEN] = 3,
-        Tail::Body => *body.last_mut()? ^= 1,
-        Tail::Head => {
+    match damage {
+        Damage::None => {}
+        Damage::Longer => body.push(0),
+        Damage::Shorter => _ = body.pop(),
+        Damage::Flag => body[ENVELOPE_LEN] = 3,
+        Damage::Body => *body.last_mut()? ^= 1,
+        Damage::Head => {
             let Message::Bodies(bodies) = message else {
                 return None;
             };
-            // Numbers of identities and bodies, the flag for a session, and the rest of the head.
+            // Skip the identity and body counts, the session flag and the rest of the head.
             let at = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 51;
             *body.get_mut(at)? ^= 1;
         }
     }
+
     let mut packets = internal_packets(&body);
-    packets.pop().filter(|_| packets.is_empty())
+    match packets.len() {
+        1 => packets.pop(),
+        _ => None,
+    }
 }
 
 /// Everything that an invalid message must not change.
@@ -525,7 +538,7 @@ fn state(node: &Node) -> [u64; 15] {
     ]
 }
 
-/// Number of messages that a node has refused, for whatever reason.
+/// Messages rejected for any reason.
 fn refused(node: &Node) -> u64 {
     let counters = node.counters();
     counters.peer_packets_malformed

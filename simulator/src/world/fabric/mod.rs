@@ -1,4 +1,4 @@
-//! Everything between two processes: encryption, NATs, the network with its faults, and attackers.
+//! Everything between two processes: encryption, NATs, the faulty network and attackers.
 
 mod eavesdropper;
 pub(super) mod handle;

@@ -1,4 +1,4 @@
-//! Clients behind NAT (docs/internals/protocol/networks.md#clients-behind-nat).
+//! Clients behind NAT; see docs/internals/protocol/networks.md#clients-behind-nat.
 
 use std::collections::BTreeSet;
 
@@ -6,24 +6,22 @@ use r2p2::Address;
 
 use crate::addresses::octets;
 
-/// A router in front of a client. It passes no multicast, and only datagrams from addresses to
-/// which the client has sent.
+/// A NAT router, which blocks multicast and only admits addresses that its client has sent to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nat {
-    /// Cone NAT: all receivers see the same source port of the client.
+    /// All receivers see the same source port.
     Cone,
-    /// Symmetric NAT: each receiver sees a different source port of the client.
+    /// Each receiver sees a different source port.
     Symmetric,
 }
 
-/// The NAT of one client, with its mappings.
+/// One client's NAT state.
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     nat: Option<Nat>,
-    /// Number of times that the NAT has lost its mappings. It determines the client's public ports,
-    /// so they change each time.
+    /// Incremented when the mappings are lost, which changes the public ports.
     generation: u8,
-    /// Pairs of a public address of the client and an address that may send to it.
+    /// (public address, remote address) pairs that may pass.
     open: BTreeSet<(Address, Address)>,
 }
 
@@ -36,7 +34,7 @@ impl Translation {
         };
     }
 
-    /// Returns the source that the receiver of a datagram sees, or `None` if it does not pass.
+    /// Returns the translated source address, or `None` if the datagram is blocked.
     pub(super) fn outbound(
         &mut self,
         own: Address,
@@ -49,15 +47,14 @@ impl Translation {
             Some(Nat::Cone) => 0,
             Some(Nat::Symmetric) => octets(to)[1] % 4 * 32 + octets(to)[3] % 32,
         };
-        let public = Address::new(
-            own.ip(),
-            10_000 + u16::from(self.generation) * 128 + u16::from(receiver),
-        );
+
+        let port = 10_000 + u16::from(self.generation) * 128 + u16::from(receiver);
+        let public = Address::new(own.ip(), port);
         self.open.insert((public, to));
         Some(public)
     }
 
-    /// Whether a datagram reaches the client, whose own address is `own`.
+    /// Whether an inbound datagram reaches the client at `own`.
     pub(super) fn admits(&self, own: Address, from: Address, to: Address) -> bool {
         if self.nat.is_some() {
             self.open.contains(&(to, from))

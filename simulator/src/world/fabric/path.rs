@@ -1,4 +1,4 @@
-//! The path of a datagram from the core of its sender to that of its receiver.
+//! A datagram's path from the sender's core to the receiver's.
 
 use bytes::Bytes;
 use hovercraft_core::Addresses;
@@ -11,7 +11,7 @@ use super::eavesdropper::Eavesdropper;
 use super::imposter::Imposter;
 use super::nat::Translation;
 use super::outside::Outside;
-use super::seals::{Seals, Thread};
+use super::seals::{ControlPacket, Seals, Thread};
 use super::transit::Transit;
 use crate::addresses::{
     PEER_GROUP, PEER_PORT, START_PORT, addresses, aggregator_address, client_address, octets, slot,
@@ -23,13 +23,12 @@ use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 use crate::world::time::event_queue::ScheduledEvent;
 
-/// Carries the datagrams of all processes. Each is encrypted, copied for the receivers of its
-/// group, translated by a NAT, and passed to the [`Transit`], which schedules its arrival.
+/// Seals, fans out and NAT-translates datagrams, then passes them to [`Transit`].
 pub(crate) struct Fabric {
     transit: Transit,
-    /// The addresses at which the hosts of nodes can be reached at present.
+    /// Where each node host can currently be reached, in id order.
     routes: Vec<Addresses>,
-    /// The NAT in front of each client. Without a NAT it changes no datagram.
+    /// One per client; a no-op for clients without a NAT.
     translations: Vec<Translation>,
     seals: Option<Seals>,
     eavesdropper: Eavesdropper,
@@ -45,7 +44,11 @@ impl Fabric {
             translations: (0..config.clients)
                 .map(|_| Translation::default())
                 .collect(),
-            seals: config.seals.then(|| Seals::new(config)),
+            seals: if config.seals {
+                Some(Seals::new(config))
+            } else {
+                None
+            },
             eavesdropper: Eavesdropper::default(),
             imposter: None,
             outside: Outside::default(),
@@ -84,19 +87,15 @@ impl Fabric {
         &mut self.translations[client]
     }
 
-    /// Returns the present addresses of the hosts of all nodes, in the order of their ids.
     pub(crate) fn routes(&self) -> &[Addresses] {
         &self.routes
     }
 
-    /// Follows a host that has moved to `addresses`. Datagrams to its earlier ones are lost.
+    /// Moves a host. Datagrams to its previous addresses are lost.
     pub(crate) fn reroute(&mut self, id: u16, addresses: Addresses) {
         self.routes[slot(id)] = addresses;
     }
 
-    // Sending.
-
-    /// Gives a process new packet protectors, if the world encrypts packets; see [`Seals::start`].
     pub(crate) fn start_protectors(
         &mut self,
         party: Party,
@@ -108,7 +107,6 @@ impl Fabric {
         }
     }
 
-    /// Sends a datagram to one address. `from` is the sender, with the source address that it uses.
     pub(crate) fn transmit(
         &mut self,
         from: (Party, Address),
@@ -117,14 +115,11 @@ impl Fabric {
         packet: Bytes,
         cx: &mut Context,
     ) {
-        self.post(
-            from.0,
-            Datagram::new(cx.now(), from, (cx.party(to), to), via, packet),
-            cx,
-        );
+        let (sender, _) = from;
+        let datagram = Datagram::new(cx.now(), from, (cx.party(to), to), via, packet);
+        self.post(sender, datagram, cx);
     }
 
-    /// Sends one datagram to all nodes at the multicast address `group`.
     pub(crate) fn multicast(
         &mut self,
         from: (Party, Address),
@@ -132,15 +127,12 @@ impl Fabric {
         packet: Bytes,
         cx: &mut Context,
     ) {
-        self.post(
-            from.0,
-            Datagram::new(cx.now(), from, (Party::Raw, group), Via::Group, packet),
-            cx,
-        );
+        let (sender, _) = from;
+        let datagram = Datagram::new(cx.now(), from, (Party::Raw, group), Via::Group, packet);
+        self.post(sender, datagram, cx);
     }
 
-    /// Sends a datagram. If the world encrypts packets, the datagram is queued until the next
-    /// [flush](Self::flush) of its process.
+    /// Sends a datagram, or queues it for the next [`flush`](Self::flush) if it needs sealing.
     fn post(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         match &mut self.seals {
             Some(seals) if sender != Party::Raw => seals.queue(datagram),
@@ -148,8 +140,7 @@ impl Fabric {
         }
     }
 
-    /// Encrypts and sends the datagrams that a thread has [queued](Self::post). `date` is the time
-    /// of day of its machine.
+    /// Seals and sends a thread's queued datagrams. `date` is its machine's time of day.
     pub(crate) fn flush(
         &mut self,
         sender: Party,
@@ -160,12 +151,11 @@ impl Fabric {
         let Some(seals) = &mut self.seals else { return };
         let (datagrams, found) = seals.seal(sender, thread, date);
         cx.judge(found);
-        datagrams
-            .into_iter()
-            .for_each(|datagram| self.launch(sender, datagram, cx));
+        for datagram in datagrams {
+            self.launch(sender, datagram, cx);
+        }
     }
 
-    /// Hands a datagram to the network.
     fn launch(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
         datagram.position = cx.exchanges.position();
         if cx.config.checks {
@@ -185,19 +175,14 @@ impl Fabric {
         if let Party::Aggregator(_) = datagram.to {
             // All aggregators share one address, so each receives a copy.
             for number in 1..cx.config.aggregators {
-                self.cross(
-                    departed,
-                    sender,
-                    datagram.copy_for(Party::Aggregator(number), datagram.address),
-                    cx,
-                );
+                let copy = datagram.copy_for(Party::Aggregator(number), datagram.address);
+                self.cross(departed, sender, copy, cx);
             }
         }
         self.cross(departed, sender, datagram, cx);
     }
 
-    /// Hands a datagram for all nodes to the network. Internal messages also reach the aggregators.
-    /// The network decides separately for each receiver whether it is lost.
+    /// Fans a datagram out to all nodes and, if it's internal, to the aggregators.
     fn launch_multicast(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         let now = cx.now();
         let is_internal = datagram.address == PEER_GROUP;
@@ -210,33 +195,26 @@ impl Fabric {
             if sender == to && !cx.config.loopback {
                 continue;
             }
+
             let route = &self.routes[slot(id)];
             let address = if is_internal {
                 route.peers
             } else {
                 route.requests
             };
-            // A datagram from a host to itself does not use its link.
-            self.cross(
-                if sender == to { Some(now) } else { departed },
-                sender,
-                datagram.copy_for(to, address),
-                cx,
-            );
+            // Loopback traffic doesn't use the host's link.
+            let departed = if sender == to { Some(now) } else { departed };
+            self.cross(departed, sender, datagram.copy_for(to, address), cx);
         }
         if is_internal {
             for number in 0..cx.config.aggregators {
-                self.cross(
-                    departed,
-                    sender,
-                    datagram.copy_for(Party::Aggregator(number), aggregator_address()),
-                    cx,
-                );
+                let copy = datagram.copy_for(Party::Aggregator(number), aggregator_address());
+                self.cross(departed, sender, copy, cx);
             }
         }
     }
 
-    /// Takes a datagram through the NAT of its sender or receiver, and through the network.
+    /// Carries a datagram through any NAT and across the network.
     fn cross(
         &mut self,
         departed: Option<Instant>,
@@ -267,9 +245,9 @@ impl Fabric {
         };
         self.eavesdropper.record(&datagram);
 
-        let has_left =
-            matches!(datagram.to, Party::Node(id) if self.has_left(id, datagram.address));
-        let is_reachable = passes_nat && !has_left;
+        let is_stale =
+            matches!(datagram.to, Party::Node(id) if self.has_moved_from(id, datagram.address));
+        let is_reachable = passes_nat && !is_stale;
         self.transit.cross(
             departed,
             sender,
@@ -280,12 +258,11 @@ impl Fabric {
         );
     }
 
-    /// Returns whether a host has moved away from `address`. The third byte counts its moves.
-    fn has_left(&self, id: u16, address: Address) -> bool {
+    /// The third octet of an address counts its host's moves.
+    fn has_moved_from(&self, id: u16, address: Address) -> bool {
         octets(address)[2] != octets(self.routes[slot(id)].peers)[2]
     }
 
-    /// Sends some of the encrypted datagrams of the run again, as an attacker.
     pub(super) fn replay(&mut self, rng: &mut SmallRng, cx: &mut Context) {
         for datagram in self.eavesdropper.attack(rng) {
             cx.observer.faults_mut().replayed += 1;
@@ -299,10 +276,7 @@ impl Fabric {
         }
     }
 
-    // Receiving.
-
-    /// Schedules the delivery of a datagram that has reached the link of its receiver, unless the
-    /// queue of that link is full.
+    /// Queues a datagram on its receiver's link, or drops it if the queue is full.
     pub(crate) fn arrive(&mut self, datagram: Datagram, cx: &mut Context) {
         match self.transit.arrive(cx.now(), &datagram) {
             Some(at) => cx
@@ -312,7 +286,6 @@ impl Fabric {
         }
     }
 
-    /// Records that the receiver's queue or socket had no room for a datagram.
     pub(crate) fn record_overflow(&mut self, datagram: &Datagram, cx: &mut Context) {
         self.transit.overflowed(
             cx.now(),
@@ -322,8 +295,8 @@ impl Fabric {
         );
     }
 
-    /// Records that a datagram reaches its destination host. `is_heard` is whether a process runs
-    /// there to receive it. Returns the datagram's sender.
+    /// Records a datagram's arrival and returns its sender. `is_heard` is whether a process is
+    /// listening.
     pub(crate) fn record_delivery(
         &mut self,
         datagram: &Datagram,
@@ -352,9 +325,8 @@ impl Fabric {
         from
     }
 
-    /// Authenticates and decrypts a datagram for its receiver, whose time of day is `date`. Returns
-    /// `None` if the packet protector refuses or consumes it. Sends the protector's own messages,
-    /// such as challenges.
+    /// Unseals a datagram, returning `None` if the protector rejects or consumes it. `date` is the
+    /// receiver's time of day.
     pub(crate) fn open(
         &mut self,
         datagram: Datagram,
@@ -364,13 +336,19 @@ impl Fabric {
         let Some(seals) = &mut self.seals else {
             return Some(datagram);
         };
-        let now = cx.now();
-        let (opened, found) = seals.open(now, date, &datagram);
+
+        let (opened, found) = seals.open(cx.now(), date, &datagram);
         cx.judge(found);
         if opened.is_none() && datagram.what == "feedback" {
             cx.tally.count("feedback_refused");
         }
 
+        self.send_control_packets(&datagram, date, cx);
+        opened
+    }
+
+    /// Sends the protector's own responses to `datagram`, such as challenges.
+    fn send_control_packets(&mut self, datagram: &Datagram, date: WallTime, cx: &mut Context) {
         let me = datagram.to;
         let source = match me {
             Party::Node(_) if datagram.address.port() == START_PORT => datagram.address,
@@ -379,29 +357,25 @@ impl Fabric {
             Party::Client(number) => client_address(number),
             _ => datagram.address,
         };
-        while let Some((to, packet, found)) = self
-            .seals
-            .as_mut()
-            .and_then(|seals| seals.poll_control(me, date))
+
+        while let Some(seals) = &mut self.seals
+            && let Some(ControlPacket {
+                to,
+                packet,
+                verdict,
+            }) = seals.poll_control(me, date)
         {
-            cx.judge(found);
-            let control = Datagram::new(
-                now,
+            cx.judge(verdict);
+            let mut control = Datagram::new(
+                cx.now(),
                 (me, source),
                 (cx.party(to), to),
                 Via::Unicast,
                 packet.clone(),
             );
-            self.launch(
-                me,
-                Datagram {
-                    what: "protector",
-                    sealed: Some(Box::new(packet)),
-                    ..control
-                },
-                cx,
-            );
+            control.what = "protector";
+            control.sealed = Some(Box::new(packet));
+            self.launch(me, control, cx);
         }
-        opened
     }
 }

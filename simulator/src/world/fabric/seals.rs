@@ -1,13 +1,11 @@
-//! The protectors of all processes in a world with seals, and the key files of their machines
-//! (docs/internals/protocol/keys.md).
+//! Key files and packet protectors; see docs/internals/protocol/keys.md.
 //!
-//! Each process has the real [`PacketProtector`], configured as in a real cluster. A node has one
-//! for its network thread, and in half of its processes another one for its apply thread. Clients
-//! with an even number own the cluster's key file, and so do operators. Each other client has a key
-//! of its own.
+//! Every process uses the real [`PacketProtector`], configured as in production. A node has one for
+//! its network thread, and half the time another for its apply thread. Operators and even-numbered
+//! clients hold the cluster's key file, while other clients have their own keys.
 //!
-//! A protector reads the time of day of its machine, plus an error that only the protectors of that
-//! machine see. So a run can reach the times after which protectors renew and forget salts.
+//! Protectors see their machine's time of day plus a private offset, which lets a run reach the
+//! times at which salts are renewed and forgotten.
 
 use std::collections::BTreeMap;
 
@@ -39,68 +37,72 @@ const AGGREGATED: AggregatedMessages = AggregatedMessages {
     writes: may_come_from_aggregator,
 };
 
-/// Index of a node's socket for requests. The socket for multicast requests follows it.
+/// A node's request socket. The next index is its multicast counterpart.
 const REQUESTS: usize = 0;
-/// Index of a node's socket for internal messages. The socket for their multicast follows it.
+/// A node's peer socket. The next index is its multicast counterpart.
 const PEERS: usize = 2;
 
-/// A thread of a process that sends datagrams.
+/// The thread that sends a datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Thread {
-    /// The thread that receives datagrams, and sends some. Clients, gateways, routers and
-    /// aggregators have no other thread.
+    /// The receiving thread, and the only one in processes other than nodes.
     Network,
-    /// The thread of a node's applier.
     Apply,
 }
 
-/// The key files and packet protectors (which encrypt and authenticate packets) of all machines in
-/// a world.
+/// The key files and packet protectors of all machines.
 #[derive(Debug)]
 pub struct Seals {
     /// The operator's key file.
     secrets: ClusterSecrets,
-    /// Number of key rotation steps that have been applied to the operator's key file.
+    /// Rotation steps applied to `secrets`.
     steps: u32,
-    /// The key file with which the cluster began. Each machine has it until it gets another one.
+    /// The cluster's original key file.
     first: ClusterSecrets,
     machines: BTreeMap<Party, Machine>,
-    /// Draws secrets, seeds and the random parts of nonces.
+    /// Generates secrets, seeds and nonces.
     rng: SmallRng,
     has_multicast: bool,
-    /// See [`WorldConfig::seal_window_max`].
     window_max: Option<u64>,
-    /// See [`WorldConfig::salt_packets_max`].
     salt_packets_max: Option<u32>,
-    /// Number of the first client that is the host of an operator.
     first_operator: usize,
     frontend: Option<Address>,
-    /// Datagrams that wait to be encrypted as one batch.
+    /// Datagrams waiting to be sealed as one batch.
     outbox: Vec<Datagram>,
     checker: SealedPackets,
-    /// Counters of the protectors that have been replaced.
+    /// Counters of replaced protectors.
     ended: CounterTotals,
 }
 
 #[derive(Debug, Default)]
 struct Machine {
-    /// The secrets from which the machine's key file derives; `None` while it has the cluster's
-    /// first key file.
+    /// The source of this machine's key file, or `None` for the original.
     file: Option<ClusterSecrets>,
-    /// Number of key rotation steps that the machine's key file includes.
+    /// Rotation steps included in `file`.
     steps: u32,
-    /// Number of key rotation steps in the key file that the machine's current or last process has
-    /// read.
+    /// Rotation steps in the file that the latest process read.
     steps_read: u32,
-    /// Offset in microseconds that is added to the machine's time of day when its packet protectors
-    /// read it.
+    /// Microseconds added to the time that protectors see.
     clock_error: i64,
-    /// The protectors of the current or last process. The first is that of the network thread.
-    protectors: Vec<(ProtectorId, PacketProtector)>,
-    /// Number of the key with which the client on this machine encrypts its requests.
+    /// The latest process's protectors, starting with the network thread's.
+    protectors: Vec<Protector>,
+    /// The key number that this machine's client seals requests with.
     client_key: u32,
-    /// A client's switch to the key in its new key file, while that switch is in progress.
+    /// A client's key switch in progress.
     change: Option<KeyChange>,
+}
+
+#[derive(Debug)]
+struct Protector {
+    id: ProtectorId,
+    core: PacketProtector,
+}
+
+/// A message from one protector to another.
+pub(super) struct ControlPacket {
+    pub(super) to: Address,
+    pub(super) packet: Bytes,
+    pub(super) verdict: checkers::Result,
 }
 
 impl Seals {
@@ -117,72 +119,77 @@ impl Seals {
             has_multicast: !world.unicast,
             window_max: world.seal_window_max,
             salt_packets_max: world.salt_packets_max,
-            frontend: world.has_forwarder().then(gateway_address),
+            frontend: if world.has_forwarder() {
+                Some(gateway_address())
+            } else {
+                None
+            },
             outbox: Vec::new(),
             checker: SealedPackets::default(),
             ended: CounterTotals::new(),
         }
     }
 
-    /// Returns the secrets in the operator's key file.
+    /// The operator's key file.
     pub fn secrets(&self) -> &ClusterSecrets {
         &self.secrets
     }
 
-    /// Applies one step of key rotation to the operator's key file. No machine has the new file
-    /// before [`ClusterMut::install_keys`](crate::world::ClusterMut::install_keys).
+    /// Rotates the operator's key file by one step. Machines get it from
+    /// [`ClusterMut::install_keys`](crate::world::ClusterMut::install_keys).
     ///
     /// # Errors
-    /// Returns the step that is due, if `step` is a different one.
+    /// Returns the expected step if `step` is out of order.
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
         self.secrets
-            .rotate(step, || Secret::new(self.rng.random()))
-            .map(|()| self.steps += 1)
+            .rotate(step, || Secret::new(self.rng.random()))?;
+        self.steps += 1;
+        Ok(())
     }
 
-    /// Returns whether the current or last process of a party uses the operator's present key file.
+    /// Whether the party's latest process read the current key file.
     pub fn has_present_keys(&self, party: Party) -> bool {
         self.machines
             .get(&party)
             .is_some_and(|machine| machine.steps_read == self.steps)
     }
 
-    /// Gives a machine the key file with which the cluster began.
+    /// Reverts a machine to the original key file.
     pub fn put_back_first_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
-        (machine.file, machine.steps) = (None, 0);
+        machine.file = None;
+        machine.steps = 0;
     }
 
-    /// Shifts the clock that the packet protectors of a machine read by `micros` microseconds.
+    /// Shifts the clock that a machine's protectors see.
     pub fn shift_clock(&mut self, party: Party, micros: i64) {
         self.machines.entry(party).or_default().clock_error += micros;
     }
 
-    /// Returns the counters of the packet protector on the receiving thread of a party's current or
-    /// last process.
+    /// The counters of the latest process's network-thread protector.
     pub fn counters(&self, party: Party) -> Option<&ProtectorCounters> {
-        Some(self.machines.get(&party)?.protectors.first()?.1.counters())
+        let protector = self.machines.get(&party)?.protectors.first()?;
+        Some(protector.core.counters())
     }
 
-    /// Adds the most useful counters of all protectors to `totals`.
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
-        self.ended
-            .iter()
-            .for_each(|(name, count)| *totals.entry(name).or_default() += count);
-        let protectors = self
-            .machines
-            .values()
-            .flat_map(|machine| &machine.protectors);
-        protectors.for_each(|(_, protector)| add_protector(totals, protector.counters()));
+        for (name, count) in &self.ended {
+            *totals.entry(name).or_default() += count;
+        }
+        for machine in self.machines.values() {
+            for protector in &machine.protectors {
+                add_protector(totals, protector.core.counters());
+            }
+        }
     }
 
-    /// Gives a machine its part of the operator's key file.
     pub(crate) fn copy_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
-        (machine.file, machine.steps) = (Some(self.secrets.clone()), self.steps);
+        machine.file = Some(self.secrets.clone());
+        machine.steps = self.steps;
     }
 
-    /// Lets a client read its key file again; see [`follow_key`](Self::follow_key).
+    /// Starts a switch that [`follow_key`](Self::follow_key) completes.
     pub(crate) fn begin_key_change(&mut self, client: usize) {
         self.machines
             .entry(Party::Client(client))
@@ -191,65 +198,68 @@ impl Seals {
             .get_or_insert_default();
     }
 
-    /// Gives a process new protectors with the keys of its machine. `addresses` are those of a
-    /// running node, and `date` is the time of day of the machine.
+    /// Gives a process new protectors. `addresses` is set only for a running node.
     pub(crate) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
         let secrets = machine.file.as_ref().unwrap_or(&self.first);
         let now = machine.time(date);
-        machine
-            .protectors
-            .drain(..)
-            .for_each(|(_, protector)| add_protector(&mut self.ended, protector.counters()));
-        for _ in 0..if addresses.is_some() {
-            self.rng.random_range(1..=2)
-        } else {
-            1
-        } {
-            let mut blank = ProtectorConfig::new(Secret::new(self.rng.random()), now);
-            blank.window_max = self.window_max.unwrap_or(blank.window_max);
-            blank.salt_packets_max = self.salt_packets_max.unwrap_or(blank.salt_packets_max);
-            let mut protector = PacketProtector::new(match (party, addresses) {
-                (
-                    _,
-                    Some(Addresses {
-                        peers, requests, ..
-                    }),
-                ) => {
-                    let [requests, peers] = [(requests, REQUESTS), (peers, PEERS)]
-                        .map(|(address, answers)| SocketRole { address, answers });
-                    secrets.protector(blank, vec![requests, requests, peers, peers], AGGREGATED)
+        for protector in machine.protectors.drain(..) {
+            add_protector(&mut self.ended, protector.core.counters());
+        }
+
+        let threads = match addresses {
+            Some(_) => self.rng.random_range(1..=2),
+            None => 1,
+        };
+        for _ in 0..threads {
+            let mut base = ProtectorConfig::new(Secret::new(self.rng.random()), now);
+            base.window_max = self.window_max.unwrap_or(base.window_max);
+            base.salt_packets_max = self.salt_packets_max.unwrap_or(base.salt_packets_max);
+
+            let config = match (party, addresses) {
+                (_, Some(addresses)) => {
+                    let requests = SocketRole {
+                        address: addresses.requests,
+                        answers: REQUESTS,
+                    };
+                    let peers = SocketRole {
+                        address: addresses.peers,
+                        answers: PEERS,
+                    };
+                    secrets.protector(base, vec![requests, requests, peers, peers], AGGREGATED)
                 }
-                (Party::Client(number), _) => {
+                (Party::Client(number), None) => {
                     let keys = client_keys(secrets, number, self.first_operator);
                     machine.client_key = keys.request.name.number();
-                    keys.protector(blank, self.frontend)
+                    keys.protector(base, self.frontend)
                 }
-                // A node that does not run yet asks the members as an operator does.
-                (Party::Node(_), None) => secrets.owner().protector(blank, self.frontend),
-                (Party::Aggregator(_), _) => {
-                    let own = SocketRole {
+                // During startup, a node queries the members like an operator.
+                (Party::Node(_), None) => secrets.owner().protector(base, self.frontend),
+                (Party::Aggregator(_), None) => {
+                    let socket = SocketRole {
                         address: aggregator_address(),
                         answers: 0,
                     };
                     secrets
                         .aggregator()
-                        .protector(blank, vec![own; 2], AGGREGATED)
+                        .protector(base, vec![socket; 2], AGGREGATED)
                 }
-                _ => secrets.gateway().protector(blank, gateway_address()),
-            });
+                _ => secrets.gateway().protector(base, gateway_address()),
+            };
+            let mut core = PacketProtector::new(config);
             if let Party::Aggregator(_) = party {
-                protector.set_audience(1, MEMBERS_MAX + 1);
+                core.set_audience(1, MEMBERS_MAX + 1);
             }
+
             let id = self.checker.started(party, now);
             self.checker.has_keys_after(id, machine.steps);
-            machine.protectors.push((id, protector));
+            machine.protectors.push(Protector { id, core });
         }
         machine.steps_read = machine.steps;
     }
 
-    /// Switches a client to the key in its new key file, as soon as its operations in flight permit
-    /// that. Returns the time on the client's clock at which the next call is due.
+    /// Switches a client to its new key once its in-flight operations allow. Returns the local time
+    /// at which to call this again.
     pub(crate) fn follow_key(
         &mut self,
         number: usize,
@@ -257,37 +267,26 @@ impl Seals {
         now: Instant,
         date: WallTime,
     ) -> Instant {
-        let Some(Machine {
-            file,
-            change: change @ Some(_),
-            client_key,
-            ..
-        }) = self.machines.get_mut(&Party::Client(number))
-        else {
+        let Some(machine) = self.machines.get_mut(&Party::Client(number)) else {
             return Instant::FAR_FUTURE;
         };
-        let owns_session = client_keys(
-            file.as_ref().unwrap_or(&self.first),
-            number,
-            self.first_operator,
-        )
-        .request
-        .name
-        .number()
-            == *client_key;
-        if let Some(change) = change
-            && !owns_session
-            && !change.is_drained(now, client, false)
-        {
+        let Some(change) = &mut machine.change else {
+            return Instant::FAR_FUTURE;
+        };
+
+        let secrets = machine.file.as_ref().unwrap_or(&self.first);
+        let keys = client_keys(secrets, number, self.first_operator);
+        let owns_session = keys.request.name.number() == machine.client_key;
+        if !owns_session && !change.is_drained(now, client, false) {
             return change.due();
         }
-        *change = None;
+
+        machine.change = None;
         client.end_key_change(owns_session);
         self.start(Party::Client(number), None, date);
         Instant::FAR_FUTURE
     }
 
-    /// Tells the protector of a node its present addresses.
     pub(crate) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
         if let Some(protector) = self.protector_of(id) {
             protector.set_addresses(REQUESTS, [addresses.requests]);
@@ -296,33 +295,24 @@ impl Seals {
         }
     }
 
-    /// Tells the protector of a node how many members its group has.
     pub(crate) fn set_members(&mut self, id: u16, count: usize) {
         if let Some(protector) = self.protector_of(id) {
             protector.set_audience(REQUESTS + 1, count);
-            // An aggregator may listen too.
+            // An aggregator may be listening too.
             protector.set_audience(PEERS + 1, count + 1);
         }
     }
 
     fn protector_of(&mut self, node: u16) -> Option<&mut PacketProtector> {
-        Some(
-            &mut self
-                .machines
-                .get_mut(&Party::Node(node))?
-                .protectors
-                .first_mut()?
-                .1,
-        )
+        let machine = self.machines.get_mut(&Party::Node(node))?;
+        Some(&mut machine.protectors.first_mut()?.core)
     }
 
-    /// Keeps a datagram for the next call of [`seal`](Self::seal).
     pub(super) fn queue(&mut self, datagram: Datagram) {
         self.outbox.push(datagram);
     }
 
-    /// Encrypts the datagrams that a thread has queued. Returns them, with the verdict of the
-    /// checker.
+    /// Seals the queued datagrams, and returns them with the checker's verdict.
     pub(super) fn seal(
         &mut self,
         party: Party,
@@ -330,50 +320,57 @@ impl Seals {
         date: WallTime,
     ) -> (Vec<Datagram>, checkers::Result) {
         let mut datagrams = std::mem::take(&mut self.outbox);
-        let Some(machine) = self
-            .machines
-            .get_mut(&party)
-            .filter(|_| !datagrams.is_empty())
-        else {
+        if datagrams.is_empty() {
+            return (datagrams, Ok(()));
+        }
+        let Some(machine) = self.machines.get_mut(&party) else {
             return (datagrams, Ok(()));
         };
+
         let batch = Batch {
             now: machine.time(date),
             random: self.rng.random(),
         };
-        let protector = if thread == Thread::Apply {
-            machine.protectors.last_mut()
-        } else {
-            machine.protectors.first_mut()
+        let protector = match thread {
+            Thread::Network => machine.protectors.first_mut(),
+            Thread::Apply => machine.protectors.last_mut(),
         };
-        let (id, protector) = protector.expect("a process that sends has a protector");
-        protector.seal_all(batch, &mut datagrams);
-        // A gateway or router forwards requests with the seals of their clients.
-        let own = datagrams.chunk_by(|a, b| is_same(a.wire(), b.wire()));
-        let found = own
+        let Protector { id, core } = protector.expect("a process that sends has a protector");
+        core.seal_all(batch, &mut datagrams);
+
+        // A gateway or router forwards requests under their clients' seals.
+        let verdict = datagrams
+            .chunk_by(|a, b| is_same_buffer(a.wire(), b.wire()))
             .filter(|copies| party != Party::Gateway || copies[0].what != "request")
             .try_for_each(|copies| {
-                let one = &copies[0];
-                let receiver = (copies.len() == 1 && !one.is_multicast()).then_some(one.to);
-                self.checker.addressed(one.wire(), one.address);
+                let first = &copies[0];
+                let receiver = match copies {
+                    [only] if !only.is_multicast() => Some(only.to),
+                    _ => None,
+                };
+                self.checker.addressed(first.wire(), first.address);
                 self.checker
-                    .sealed(*id, batch.now, receiver, Some(&one.packet), one.wire())
+                    .sealed(*id, batch.now, receiver, Some(&first.packet), first.wire())
             });
-        (datagrams, found)
+        (datagrams, verdict)
     }
 
-    /// Lets the receiver's packet protector authenticate and decrypt a datagram. Returns the plain
-    /// datagram (`None` if the protector refuses or consumes it), and the verdict of the checker.
+    /// Returns the plaintext, unless the protector rejects or consumes the datagram, and the
+    /// checker's verdict.
     pub(crate) fn open(
         &mut self,
         now: Instant,
         date: WallTime,
         sealed: &Datagram,
     ) -> (Option<Datagram>, checkers::Result) {
-        let is_multicast = usize::from(sealed.via == Via::Group && self.has_multicast);
+        let offset = if sealed.via == Via::Group && self.has_multicast {
+            1
+        } else {
+            0
+        };
         let socket = match sealed.to {
-            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + is_multicast,
-            Party::Node(_) | Party::Aggregator(_) => is_multicast,
+            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + offset,
+            Party::Node(_) | Party::Aggregator(_) => offset,
             _ => 0,
         };
         let machine = self
@@ -381,60 +378,53 @@ impl Seals {
             .get_mut(&sealed.to)
             .expect("a process that receives has a protector");
         let time = machine.time(date);
+
         let mut bytes = sealed.wire().to_vec();
-        let (id, protector) = &mut machine.protectors[0];
-        let unknown_keys = protector.counters().packets_refused_unknown_key;
-        let Some(range) = protector.open(time, socket, sealed.from, &mut bytes) else {
-            let lacks_key = protector.counters().packets_refused_unknown_key > unknown_keys
-                && !sealed.is_corrupt;
-            return (
-                None,
-                if lacks_key {
-                    self.checker.lacks_key(*id, sealed.wire())
-                } else {
-                    Ok(())
-                },
-            );
+        let Protector { id, core } = &mut machine.protectors[0];
+        let unknown_keys = core.counters().packets_refused_unknown_key;
+        let Some(range) = core.open(time, socket, sealed.from, &mut bytes) else {
+            let is_key_unknown = core.counters().packets_refused_unknown_key > unknown_keys;
+            if is_key_unknown && !sealed.is_corrupt {
+                return (None, self.checker.lacks_key(*id, sealed.wire()));
+            }
+            return (None, Ok(()));
         };
+
         let packet = Bytes::from(bytes).slice(range);
-        let what = describe(now, Party::Raw, sealed.to, sealed.via, &packet).what;
-        (
-            Some(Datagram {
-                what,
-                packet,
-                sealed: None,
-                ..*sealed
-            }),
-            self.checker.passed(*id, sealed.from, sealed.wire()),
-        )
+        let opened = Datagram {
+            what: describe(now, Party::Raw, sealed.to, sealed.via, &packet).what,
+            packet,
+            sealed: None,
+            ..*sealed
+        };
+        let verdict = self.checker.passed(*id, sealed.from, sealed.wire());
+        (Some(opened), verdict)
     }
 
-    /// Returns the next message of a protector to another: its destination, the packet, and the
-    /// verdict of the checker. The protector sends it from the port at which the last datagram has
-    /// arrived.
-    pub(super) fn poll_control(
-        &mut self,
-        party: Party,
-        date: WallTime,
-    ) -> Option<(Address, Bytes, checkers::Result)> {
+    /// The packet must be sent from the port on which the last datagram arrived.
+    pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<ControlPacket> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.time(date);
-        let (id, protector) = machine
-            .protectors
-            .first_mut()
-            .filter(|(_, protector)| protector.has_control())?;
-        let (_, to, packet) = protector.poll_control(Batch {
+        let Protector { id, core } = machine.protectors.first_mut()?;
+        if !core.has_control() {
+            return None;
+        }
+
+        let (_, to, packet) = core.poll_control(Batch {
             now,
             random: self.rng.random(),
         })?;
         self.checker.addressed(&packet, to);
-        let found = self.checker.sealed(*id, now, None, None, &packet);
-        Some((to, packet, found))
+        let verdict = self.checker.sealed(*id, now, None, None, &packet);
+        Some(ControlPacket {
+            to,
+            packet,
+            verdict,
+        })
     }
 }
 
 impl Machine {
-    /// Returns the time that the protectors read when the machine's time of day is `date`.
     fn time(&self, date: WallTime) -> WallTime {
         date.saturating_add_signed(self.clock_error)
     }
@@ -442,14 +432,11 @@ impl Machine {
 
 impl Outbound for Datagram {
     fn route(&self) -> (usize, Address) {
-        (
-            if self.from.port() == PEER_PORT {
-                PEERS
-            } else {
-                REQUESTS
-            },
-            self.address,
-        )
+        let socket = match self.from.port() {
+            PEER_PORT => PEERS,
+            _ => REQUESTS,
+        };
+        (socket, self.address)
     }
 
     fn packet(&self) -> &Bytes {
@@ -461,7 +448,7 @@ impl Outbound for Datagram {
     }
 }
 
-fn is_same(one: &[u8], other: &[u8]) -> bool {
+fn is_same_buffer(one: &[u8], other: &[u8]) -> bool {
     std::ptr::eq(one, other)
 }
 

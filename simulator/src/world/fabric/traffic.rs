@@ -1,40 +1,38 @@
-//! Statistics of every kind of message.
+//! Traffic statistics.
 
 use crate::flight::{KINDS, Party};
 
-/// Number of datagrams of one kind, by what happened to them. A multicast datagram counts once for
-/// each receiver.
+/// What happened to the datagrams of one kind. A multicast counts once per receiver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Fates {
     /// Sent.
     pub sent: u64,
     /// Delivered.
     pub delivered: u64,
-    /// Delivered after a later datagram from the same sender to the same receiver.
+    /// Overtaken by a later datagram between the same parties.
     pub reordered: u64,
-    /// Lost at random, or because of a rule, a partition, a NAT, a changed address or a full queue.
+    /// Lost for any reason.
     pub lost: u64,
     /// Duplicated by the network.
     pub duplicated: u64,
-    /// Changed by a flipped bit.
+    /// Hit by a bit flip.
     pub corrupted: u64,
 }
 
-/// The number and size of the datagrams that processes have sent. A multicast datagram counts once.
+/// Totals sent. A multicast counts once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sent {
     /// Number of datagrams.
     pub datagrams: u64,
-    /// Total UDP payload of the sent datagrams, in bytes.
+    /// UDP payload bytes.
     pub bytes: u64,
 }
 
-/// Statistics of every kind of message.
+/// [`Fates`] for each kind of datagram.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Traffic {
     fates: [Fates; KINDS.len()],
-    /// Highest datagram number that has arrived, by sender and receiver. It serves to detect
-    /// reordering.
+    /// Highest delivered id by sender and receiver, for detecting reordering.
     newest: Vec<Vec<u64>>,
 }
 
@@ -48,47 +46,48 @@ impl Default for Traffic {
 }
 
 impl Traffic {
-    /// Returns the statistics of every kind, including kinds that never occurred.
+    /// Iterates over all kinds, even those that never occurred.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Fates)> {
         KINDS.into_iter().map(|(name, _)| name).zip(self.fates)
     }
 
-    /// Counts a datagram that arrives. Datagrams that were sent later have higher numbers.
+    /// `number` increases in send order.
     pub(super) fn delivered(&mut self, from: Party, to: Party, number: u64, what: &str) {
         let newest = slot(slot(&mut self.newest, from), to);
         let is_late = number < *newest;
         *newest = number.max(*newest);
+
         let fates = self.of(what);
         fates.delivered += 1;
-        fates.reordered += u64::from(is_late);
+        if is_late {
+            fates.reordered += 1;
+        }
     }
 
-    /// Returns the statistics of one kind, so that the caller can count a datagram.
     pub(super) fn of(&mut self, what: &str) -> &mut Fates {
-        // The comparison of one byte saves most calls of `memcmp`.
-        let is_it = |(kind, _): &(&str, _)| {
-            kind.as_bytes().first() == what.as_bytes().first() && *kind == what
-        };
-        &mut self.fates[KINDS
+        // Comparing the first byte avoids most `memcmp` calls.
+        let index = KINDS
             .iter()
-            .position(is_it)
-            .expect("`KINDS` lists every kind that `describe` returns")]
+            .position(|(kind, _)| {
+                kind.as_bytes().first() == what.as_bytes().first() && *kind == what
+            })
+            .expect("`KINDS` lists every kind that `describe` returns");
+        &mut self.fates[index]
     }
 }
 
-/// Returns the item of a party, and extends the list if necessary.
 fn slot<T: Default>(all: &mut Vec<T>, party: Party) -> &mut T {
-    let at = match party {
+    let index = match party {
         Party::Raw => 0,
         Party::Gateway => 1,
         Party::Node(id) => 2 + 3 * usize::from(id),
         Party::Client(number) => 3 + 3 * number,
         Party::Aggregator(number) => 4 + 3 * usize::from(number),
     };
-    if all.len() <= at {
-        all.resize_with(at + 1, T::default);
+    if all.len() <= index {
+        all.resize_with(index + 1, T::default);
     }
-    &mut all[at]
+    &mut all[index]
 }
 
 #[cfg(test)]
@@ -104,6 +103,7 @@ mod tests {
             traffic.of("append").sent += 1;
             traffic.delivered(from, to, number, "append");
         }
+
         let append = traffic
             .iter()
             .find(|(kind, _)| *kind == "append")

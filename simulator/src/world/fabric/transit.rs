@@ -1,5 +1,4 @@
-//! Datagrams on their way: rules, partitions, corruption and queues. [`crate::network`] decides
-//! latency and random loss.
+//! Drop rules, partitions and corruption, on top of the latency and loss of [`crate::network`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,27 +20,26 @@ use crate::world::datagram::Datagram;
 use crate::world::record::observer::Observer;
 use crate::world::time::event_queue::{EventQueue, ScheduledEvent};
 
-/// A predicate that returns whether the network drops a datagram.
-type Rule = Box<dyn FnMut(&Flight<'_>) -> bool>;
+struct Rule {
+    id: u64,
+    drops: Box<dyn FnMut(&Flight<'_>) -> bool>,
+}
 
-/// The network of a world. It decides whether and when each datagram arrives, and counts them.
+/// Decides whether and when each datagram arrives, and keeps statistics.
 pub struct Transit {
     network: Network,
     seed: u64,
-    /// Decides which datagrams get a flipped bit.
     corruption: SmallRng,
-    /// Number of the first link of a client. The links of the nodes come before it.
+    /// The first client link. Links are ordered: nodes, clients, aggregators, gateway.
     client_links: usize,
-    /// Number of the first link of an aggregator.
     aggregator_links: usize,
-    rules: Vec<(u64, Rule)>,
+    rules: Vec<Rule>,
     last_rule: u64,
-    /// Pairs of a sender and a receiver between which every datagram is lost.
+    /// Blocked (sender, receiver) pairs.
     blocked: BTreeSet<(Party, Party)>,
     traffic: Traffic,
-    /// Number of datagrams sent. Each receiver and each copy counts.
+    /// Counts each receiver and duplicate separately.
     sent: u64,
-    /// Number and bytes of all datagrams that have left the hosts of the world.
     departed: traffic::Sent,
     delivered: u64,
     trace: u64,
@@ -73,28 +71,27 @@ impl Transit {
         }
     }
 
-    /// Returns the number of datagrams delivered so far.
+    /// The number of datagrams delivered.
     pub fn delivered(&self) -> u64 {
         self.delivered
     }
 
-    /// Returns what the processes of the world have sent so far.
+    /// Totals sent by the world's processes.
     pub fn sent(&self) -> traffic::Sent {
         self.departed
     }
 
-    /// Returns the number of datagrams lost so far.
+    /// The number of datagrams lost.
     pub fn lost(&self) -> u64 {
         self.traffic.iter().map(|(_, fates)| fates.lost).sum()
     }
 
-    /// Returns the statistics of every kind of message so far.
+    /// Statistics by kind of datagram.
     pub fn traffic(&self) -> &Traffic {
         &self.traffic
     }
 
-    /// Returns a hash of everything that was delivered, with its time. Equal runs have equal
-    /// hashes.
+    /// A hash of all deliveries and their times, for comparing runs.
     pub fn trace(&self) -> u64 {
         self.trace
     }
@@ -107,15 +104,14 @@ impl Transit {
         self.network.set_config(config);
     }
 
-    /// Moves a party away from all others: each datagram to it or from it takes `one_way` longer.
+    /// Adds a one-way delay to all of a party's traffic.
     pub fn set_distance(&mut self, party: Party, one_way: Duration) {
         if let Some(link) = self.link_of(party) {
             self.network.set_distance(link, one_way);
         }
     }
 
-    /// Drops everything that one party sends to another. Returns `false` if that direction was
-    /// already blocked.
+    /// Returns `false` if this direction was already blocked.
     pub(super) fn block(&mut self, from: Party, to: Party) -> bool {
         self.blocked.insert((from, to))
     }
@@ -124,31 +120,32 @@ impl Transit {
         self.blocked.contains(&(from, to))
     }
 
-    /// Ends all partitions, but keeps the rules of [`lose_when`](Self::lose_when).
+    /// Lifts all partitions, but keeps the [`lose_when`](Self::lose_when) rules.
     pub fn reconnect(&mut self) {
         self.blocked.clear();
     }
 
-    /// Drops every datagram for which `rule` returns true. Returns a number for
-    /// [`remove_rule`](Self::remove_rule).
+    /// Drops datagrams that match `rule`. Returns an id for [`remove_rule`](Self::remove_rule).
     pub fn lose_when(&mut self, rule: impl FnMut(&Flight<'_>) -> bool + 'static) -> u64 {
         self.last_rule += 1;
-        self.rules.push((self.last_rule, Box::new(rule)));
+        self.rules.push(Rule {
+            id: self.last_rule,
+            drops: Box::new(rule),
+        });
         self.last_rule
     }
 
-    /// Removes a rule for dropping datagrams. `number` is the value that `lose_when` has returned.
-    pub fn remove_rule(&mut self, number: u64) {
-        self.rules.retain(|(other, _)| *other != number);
+    /// Removes a rule added by `lose_when`.
+    pub fn remove_rule(&mut self, id: u64) {
+        self.rules.retain(|rule| rule.id != id);
     }
 
-    /// Ends all partitions, and removes all rules.
     pub(super) fn heal(&mut self) {
         self.blocked.clear();
         self.rules.clear();
     }
 
-    /// Returns when a datagram of `len` bytes has left its host, or `None` if the queue was full.
+    /// Returns when the datagram has left its host, or `None` if the queue is full.
     pub(super) fn depart(&mut self, now: Instant, from: Party, len: usize) -> Option<Instant> {
         let Some(link) = self.link_of(from) else {
             return Some(now);
@@ -158,8 +155,8 @@ impl Transit {
         self.network.depart(now, link, len)
     }
 
-    /// Decides the fate of a datagram that has [departed](Self::depart), and schedules its arrival
-    /// unless it is lost. `is_reachable` is false if a NAT or a changed address is in its way.
+    /// Drops a [departed](Self::depart) datagram or schedules its arrival. `is_reachable` is false
+    /// if a NAT or stale address is in the way.
     pub(super) fn cross(
         &mut self,
         departed: Option<Instant>,
@@ -170,80 +167,62 @@ impl Transit {
         observer: &mut Observer,
     ) {
         let now = event_queue.now();
+        // Statistics use the original kind, even if corruption changes it.
         let kind = datagram.what;
-        let corrupt = self.network.config().corrupt;
         self.traffic.of(kind).sent += 1;
+
+        let corrupt = self.network.config().corrupt;
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
             self.traffic.of(kind).corrupted += 1;
-            let rng = &mut stream(self.seed, "bit", self.sent);
-            if let Some(sealed) = &mut datagram.sealed {
-                **sealed = alter(sealed, rng);
-            } else {
-                datagram.packet = flip_a_bit(datagram.packet, rng);
-                datagram.what =
-                    describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
-            }
-            datagram.is_corrupt = true;
+            self.corrupt(now, from, &mut datagram);
         }
-        let Datagram {
-            to,
-            via,
-            address,
-            from: source,
-            what,
-            ref packet,
-            is_corrupt,
-            ..
-        } = datagram;
-        let flight = Flight {
-            at: now,
-            from,
-            to,
-            via,
-            what,
-            packet,
-            wire: datagram.wire(),
-        };
-        let len = datagram.wire().len();
+
+        let to = datagram.to;
+        let flight = datagram.flight(now, from);
+        let addresses = [datagram.from, datagram.address];
         let how = Sent {
-            corrupted: is_corrupt,
+            corrupted: datagram.is_corrupt,
             ..Sent::default()
         };
-        let id = self.number(&flight, [source, address], how, observer);
-        // Every random value is drawn whatever the rules decide, so that a rule changes nothing
-        // else in the run.
+        let id = self.assign_id(&flight, addresses, how, observer);
+
+        // Consume the same randomness whatever the rules decide, so that a rule doesn't perturb the
+        // rest of the run.
         let Crossing { lost, at, copy_at } = self.network.cross(
             departed.unwrap_or(now),
             self.link_of(from),
             self.link_of(to),
         );
-        let is_ruled_out = self.rules.iter_mut().any(|(_, rule)| rule(&flight));
+        let is_ruled_out = self.rules.iter_mut().any(|rule| (rule.drops)(&flight));
+
         let faults = observer.faults_mut();
         let loss = if departed.is_none() {
-            Some((&mut faults.overflowed, Fate::Overflowed(now)))
+            faults.overflowed += 1;
+            Some(Fate::Overflowed(now))
         } else if lost && from != to {
-            Some((&mut faults.lost, Fate::Lost(now)))
+            faults.lost += 1;
+            Some(Fate::Lost(now))
         } else if is_ruled_out || !is_reachable || self.is_blocked(from, to) {
-            Some((&mut faults.cut, Fate::Cut(now)))
+            faults.cut += 1;
+            Some(Fate::Cut(now))
         } else {
             None
         };
-        if let Some((count, fate)) = loss {
-            *count += 1;
+        if let Some(fate) = loss {
             self.traffic.of(kind).lost += 1;
-            return observer.record(
-                now,
-                EventKind::Datagram {
-                    id,
-                    from,
-                    to,
-                    what,
-                    len,
-                    fate,
-                },
-            );
+            let event = EventKind::Datagram {
+                id,
+                from,
+                to,
+                what: datagram.what,
+                len: datagram.wire().len(),
+                fate,
+            };
+            observer.record(now, event);
+            return;
         }
+
         let has_link = from != to && self.network.has_links() && self.link_of(to).is_some();
         let event = if has_link {
             ScheduledEvent::Arrive
@@ -253,27 +232,29 @@ impl Transit {
         if let Some(copy_at) = copy_at {
             observer.faults_mut().duplicated += 1;
             self.traffic.of(kind).duplicated += 1;
-            let id = self.number(
-                &flight,
-                [source, address],
-                Sent {
-                    copy_of: Some(id),
-                    ..how
-                },
-                observer,
-            );
-            event_queue.schedule(
-                copy_at,
-                event(Datagram {
-                    id,
-                    ..datagram.copy_for(to, address)
-                }),
-            );
+            let how = Sent {
+                copy_of: Some(id),
+                ..how
+            };
+            let mut copy = datagram.copy_for(to, datagram.address);
+            copy.id = self.assign_id(&flight, addresses, how, observer);
+            event_queue.schedule(copy_at, event(copy));
         }
         event_queue.schedule(at, event(Datagram { id, ..datagram }));
     }
 
-    /// Schedules the delivery of a datagram for now, without any fault.
+    fn corrupt(&self, now: Instant, from: Party, datagram: &mut Datagram) {
+        let rng = &mut stream(self.seed, "bit", self.sent);
+        if let Some(sealed) = &mut datagram.sealed {
+            **sealed = alter(sealed, rng);
+        } else {
+            datagram.packet = flip_a_bit(std::mem::take(&mut datagram.packet), rng);
+            datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+        }
+        datagram.is_corrupt = true;
+    }
+
+    /// Delivers a datagram immediately, bypassing all faults.
     pub(super) fn bypass(
         &mut self,
         from: Party,
@@ -281,36 +262,16 @@ impl Transit {
         event_queue: &mut EventQueue,
         observer: &mut Observer,
     ) {
-        let Datagram {
-            to,
-            via,
-            what,
-            ref packet,
-            ..
-        } = datagram;
-        let flight = Flight {
-            at: event_queue.now(),
-            from,
-            to,
-            via,
-            what,
-            packet,
-            wire: datagram.wire(),
-        };
-        let id = self.number(
-            &flight,
-            [datagram.from, datagram.address],
-            Sent::default(),
-            observer,
-        );
-        self.traffic.of(what).sent += 1;
-        event_queue.schedule(
-            event_queue.now(),
-            ScheduledEvent::Deliver(Datagram { id, ..datagram }),
-        );
+        let now = event_queue.now();
+        let flight = datagram.flight(now, from);
+        let addresses = [datagram.from, datagram.address];
+        let id = self.assign_id(&flight, addresses, Sent::default(), observer);
+
+        self.traffic.of(datagram.what).sent += 1;
+        event_queue.schedule(now, ScheduledEvent::Deliver(Datagram { id, ..datagram }));
     }
 
-    /// Returns when a datagram has passed the link of its receiver, or `None` if the queue is full.
+    /// Returns when the datagram is fully received, or `None` if the queue is full.
     pub(super) fn arrive(&mut self, now: Instant, datagram: &Datagram) -> Option<Instant> {
         let link = self
             .link_of(datagram.to)
@@ -318,7 +279,7 @@ impl Transit {
         self.network.arrive(now, link, datagram.wire().len())
     }
 
-    /// Records that the receiver's queue or socket had no room for a datagram of the party `from`.
+    /// Records a drop at the receiver's queue or socket.
     pub(super) fn overflowed(
         &mut self,
         now: Instant,
@@ -343,19 +304,17 @@ impl Transit {
         );
     }
 
-    /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the
-    /// trace.
+    /// Counts a delivery and adds it to the trace.
     pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
         let (words, rest) = datagram.wire().as_chunks::<8>();
         let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());
         let body = words
             .iter()
             .fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
-        self.trace = mix(
-            body,
-            rest.iter()
-                .fold(0, |word, byte| word << 8 | u64::from(*byte)),
-        );
+        let tail = rest
+            .iter()
+            .fold(0, |word, byte| word << 8 | u64::from(*byte));
+        self.trace = mix(body, tail);
         self.delivered += 1;
         let what = if datagram.is_corrupt {
             "garbage"
@@ -365,8 +324,8 @@ impl Transit {
         self.traffic.delivered(from, datagram.to, datagram.id, what);
     }
 
-    /// Assigns the next number to a datagram, and records the datagram.
-    fn number(
+    /// Also adds the datagram to the recording.
+    fn assign_id(
         &mut self,
         flight: &Flight<'_>,
         addresses: [Address; 2],
@@ -380,13 +339,11 @@ impl Transit {
         self.sent
     }
 
-    /// Returns the number of a party's link. Addresses outside the world have none.
     fn link_of(&self, party: Party) -> Option<usize> {
         match party {
             Party::Node(id) => Some(usize::from(id) - 1),
             Party::Client(number) => Some(self.client_links + number),
             Party::Aggregator(number) => Some(self.aggregator_links + usize::from(number)),
-            // The gateway has the last link, after those of nodes, clients and aggregators.
             Party::Gateway => Some(self.network.hosts() - 1),
             Party::Raw => None,
         }
@@ -399,16 +356,18 @@ fn mix(hash: u64, word: u64) -> u64 {
         .rotate_left(23)
 }
 
-/// Flips one bit; see [`NetworkConfig::corrupt`].
+/// See [`NetworkConfig::corrupt`].
 fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
     const MAGIC: std::ops::Range<usize> = 0..8;
     const KIND: std::ops::Range<usize> = 16..20;
     const ACK: u8 = 3;
     const INTERNAL: u8 = 7;
     const ENVELOPE_END: usize = 8 * (8 + hovercraft_core::message::ENVELOPE_LEN);
+
     if packet.len() < 8 {
         return packet;
     }
+
     let fetched = packet[2] >> 4 == INTERNAL
         && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
     let bit = match rng.random_range(0..3) {
@@ -416,12 +375,12 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
             rng.random_range(ENVELOPE_END..packet.len() * 8)
         }
         1 => rng.random_range(MAGIC),
-        // With that bit flipped, an ACK *is* a valid response: nothing in the published format
-        // distinguishes them.
+        // One flip can turn an ACK into a valid response, and the published format can't tell.
         _ if packet[2] >> 4 == ACK => rng.random_range(MAGIC),
-        // The upper half of the byte; bits are counted from the left.
+        // The byte's upper nibble, since bits are numbered from the left.
         _ => rng.random_range(KIND),
     };
+
     let mut bytes = packet.to_vec();
     bytes[bit / 8] ^= 0x80 >> (bit % 8);
     bytes.into()
@@ -447,7 +406,7 @@ mod tests {
         )
     }
 
-    /// Returns the time at which a datagram from `A` reaches `B`, if it does.
+    /// When a datagram from `A` reaches `B`, if ever.
     fn arrival(transit: &mut Transit, is_reachable: bool) -> Option<Instant> {
         let mut event_queue = EventQueue::default();
         let mut observer = Observer::new(&WorldConfig::new(0, 2));
@@ -468,11 +427,14 @@ mod tests {
     fn a_cut_loses_datagrams_and_changes_no_later_one() {
         let [mut cut, mut whole] = [(); 2].map(|()| Transit::new(&WorldConfig::new(0, 2)));
         assert_eq!(arrival(&mut cut, false), None);
+
         assert!(cut.block(A, B) && !cut.block(A, B) && !cut.is_blocked(B, A));
         assert_eq!(arrival(&mut cut, true), None);
         cut.reconnect();
+
         let rule = cut.lose_when(|flight| flight.to == B);
         assert_eq!((arrival(&mut cut, true), cut.lost()), (None, 3));
+
         cut.remove_rule(rule);
         assert!((0..3).all(|_| arrival(&mut whole, true).is_some()));
         assert_eq!(arrival(&mut cut, true), arrival(&mut whole, true));

@@ -1,4 +1,4 @@
-//! What faults and operators do to the disk of a node.
+//! Faults and operator actions on a node's disk.
 
 use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
@@ -11,17 +11,17 @@ use crate::event::{DiskFault, EventKind};
 use crate::world::context::Context;
 use crate::world::storage::drive::{DataCopy, Restoration, StoreDamage};
 
-/// A handle that breaks, replaces or restores the disk of one node.
+/// Breaks, replaces or restores a node's disk, telling the checkers what the node may have
+/// forgotten.
 ///
-/// It tells the checkers what the node may have forgotten. Faults that they need not know of are
-/// methods of the [`Volume`](crate::world::Volume).
+/// Faults that the checkers needn't know about are on [`Volume`](crate::world::Volume).
 pub struct DiskMut<'a> {
     id: u16,
     nodes: &'a mut Nodes,
     cx: &'a mut Context,
 }
 
-/// The volume of a node while it is [not mounted](DiskMut::unmount).
+/// A volume removed by [`DiskMut::unmount`].
 #[derive(Debug)]
 pub struct Unmounted {
     identity: Identity,
@@ -33,15 +33,18 @@ impl<'a> DiskMut<'a> {
         Self { id, nodes, cx }
     }
 
-    /// Sets a fault of the disk, or repairs the disk. The disk keeps its data.
+    /// Sets or clears a fault, leaving the data intact.
     pub fn set_fault(&mut self, fault: Option<DiskFault>) {
-        if self.nodes[self.id].volume_mut().set_fault(fault) {
-            self.cx.observer.faults_mut().disks += u64::from(fault.is_some());
-            self.cx.record(EventKind::Disk(self.id, fault));
+        if !self.nodes[self.id].volume_mut().set_fault(fault) {
+            return;
         }
+        if fault.is_some() {
+            self.cx.observer.faults_mut().disks += 1;
+        }
+        self.cx.record(EventKind::Disk(self.id, fault));
     }
 
-    /// Replaces the disk of a node that does not run with an empty one.
+    /// Gives a stopped node an empty disk.
     pub fn replace(&mut self) {
         let host = &mut self.nodes[self.id];
         host.replace_disk(&self.cx.config);
@@ -51,20 +54,20 @@ impl<'a> DiskMut<'a> {
         }
     }
 
-    /// Damages the store of a node that does not run, so that its term and vote are lost.
+    /// Damages a stopped node's store so that its term and vote are lost.
     ///
     /// # Panics
-    /// If the node runs, or has no disk.
+    /// If the node is running or has no disk.
     pub fn break_store(&mut self, damage: StoreDamage) {
         self.cx.tally.count("stores_broken");
         self.nodes[self.id].volume_mut().break_store(damage);
     }
 
-    /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
-    /// forgotten its later votes and acknowledged entries.
+    /// Rolls a stopped node's data back to `copy`, so it forgets any later votes and acknowledged
+    /// entries.
     ///
     /// # Panics
-    /// If the node runs, or has no disk.
+    /// If the node is running or has no disk.
     pub fn put_back(&mut self, copy: DataCopy) {
         let host = &mut self.nodes[self.id];
         host.put_back(copy);
@@ -74,7 +77,7 @@ impl<'a> DiskMut<'a> {
         self.cx.observer.faults_mut().rollbacks += 1;
     }
 
-    /// Kills a durable node and takes its volume away, as if the machine booted without it.
+    /// Kills a durable node and removes its volume, as if the machine had booted without it.
     ///
     /// # Panics
     /// If the node has no stored data.
@@ -91,7 +94,7 @@ impl<'a> DiskMut<'a> {
         volume
     }
 
-    /// Kills the node and mounts its earlier volume, which hides the data that it has stored since.
+    /// Kills the node and remounts its old volume, hiding anything stored since.
     pub fn mount(&mut self, volume: Unmounted) {
         self.nodes.kill(self.id, self.cx);
         self.cx.tally.count("volumes_returned");
@@ -101,15 +104,15 @@ impl<'a> DiskMut<'a> {
         host.put_back(volume.data);
     }
 
-    /// Kills the node, and gives its host an empty data directory for the present cluster.
+    /// Kills the node and gives it an empty data directory in the current cluster.
     pub fn discard_data(&mut self) {
         self.nodes.kill(self.id, self.cx);
         self.nodes[self.id].replace_disk(&self.cx.config);
         self.cx.config.left_behind.remove(&self.id);
     }
 
-    /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`.
-    /// With `may_crash`, the command dies after a random number of file changes.
+    /// Runs `cluster restore` on an idle host, for a new cluster of the nodes in `all`. With
+    /// `may_crash`, the command dies after a random number of file changes.
     pub fn restore(&mut self, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
         let host = &mut self.nodes[self.id];
         let first = Membership::of_voters(all.iter().map(|id| (member(*id), addresses(*id))));

@@ -1,4 +1,4 @@
-//! Input and output of a running node.
+//! Drives a running node.
 
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
@@ -19,11 +19,9 @@ use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::Notice;
 
-/// Number of entries by which another node's log must exceed a new leader's to count as much longer
-/// in the statistics.
+/// How many entries a new leader must be behind for `leaders_with_much_shorter_log`.
 const LONG_TAIL: u64 = 16;
 
-/// Passes datagrams to one node, and executes its outputs.
 pub(super) struct Driver<'a> {
     id: u16,
     nodes: &'a mut Nodes,
@@ -31,12 +29,12 @@ pub(super) struct Driver<'a> {
     cx: &'a mut Context,
 }
 
-/// What remains to be done after [`Driver::drive`].
+/// Follow-up work after [`Driver::drive`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(super) enum Next {
     Nothing,
-    /// The node has stopped because it has found damaged data, which a new process can repair.
+    /// The node stopped on damaged data, which a new process can repair.
     Restart,
 }
 
@@ -55,7 +53,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Hands a datagram to the node. Its outputs are executed later, by [`drive`](Self::drive).
+    /// Feeds a datagram to the node, leaving its outputs for [`drive`](Self::drive).
     pub(super) fn receive(
         &mut self,
         datagram: Datagram,
@@ -77,7 +75,7 @@ impl<'a> Driver<'a> {
             return;
         };
 
-        host.take_left_report(now);
+        host.deliver_deferred_report(now);
         if sender != Party::Raw
             && Checkers::inspects(datagram.what)
             && let Some((envelope, message)) = message(&datagram.packet)
@@ -87,23 +85,21 @@ impl<'a> Driver<'a> {
                 .received(NodeId(self.id), &envelope, &message);
         }
 
-        // An earlier datagram of the batch may have stopped the node, which then counts nothing.
+        // Only at the start of a batch, because an earlier datagram may have stopped the node, and
+        // a stopped node counts nothing.
         if let Some(imposter) = self.fabric.imposter_mut()
             && datagram.address.port() == PEER_PORT
             && is_first_of_batch
         {
             let local = host.timer().local(now);
-            self.cx.judge(imposter.deceive_node(
-                local,
-                host.node_mut(),
-                (sender, datagram.from),
-                &datagram.packet,
-            ));
+            let origin = (sender, datagram.from);
+            let verdict = imposter.deceive_node(local, host.node_mut(), origin, &datagram.packet);
+            self.cx.judge(verdict);
         }
         self.cx.judge(host.receive(now, arrived, datagram));
     }
 
-    /// Executes all outputs of the node, and schedules its next timeout.
+    /// Handles the node's outputs and schedules its next timeout.
     pub(super) fn drive(&mut self) -> Next {
         let id = self.id;
         let me = Party::Node(id);
@@ -128,18 +124,18 @@ impl<'a> Driver<'a> {
         let local = host.timer().local(now);
         let date = host.date(now);
         let load = host.node().map(Node::load).unwrap_or_default();
-        drained
-            .sends
-            .into_iter()
-            .for_each(|output| self.send(output));
+        for output in drained.sends {
+            self.send(output);
+        }
         self.fabric.flush(me, Thread::Network, date, self.cx);
-        let replies = drained
-            .replies
-            .into_iter()
-            .map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
-        replies
-            .chain(drained.feedback)
-            .for_each(|(to, packet)| self.send(Output::Client { to, packet }));
+
+        for (to, packet) in drained.replies {
+            let packet = r2p2::wire::stamp(local, load, packet);
+            self.send(Output::Client { to, packet });
+        }
+        for (to, packet) in drained.feedback {
+            self.send(Output::Client { to, packet });
+        }
         self.fabric.flush(me, Thread::Apply, date, self.cx);
 
         match drained.end {
@@ -154,38 +150,32 @@ impl<'a> Driver<'a> {
         Next::Nothing
     }
 
-    /// Records the node's progress, its cluster and a change of its role.
+    /// Records the node's progress, cluster and role changes.
     fn observe(&mut self) {
         let host = &mut self.nodes[self.id];
         if let Some(node) = host.node() {
             self.cx.exchanges.acted(node);
-            let found = self
-                .cx
-                .lineage
-                .follow(node, self.cx.config.left_behind.contains(&self.id));
-            self.cx.judge(found);
+            let is_left_behind = self.cx.config.left_behind.contains(&self.id);
+            let verdict = self.cx.lineage.follow(node, is_left_behind);
+            self.cx.judge(verdict);
         }
 
         if let Some(change) = host.take_role_change() {
-            if matches!(
-                change,
-                EventKind::Role {
-                    role: Role::Leader,
-                    ..
-                }
-            ) {
+            if let EventKind::Role {
+                role: Role::Leader, ..
+            } = change
+            {
                 self.count_longer_logs();
             }
             self.cx.record(change);
         }
     }
 
-    /// Counts a new leader in the statistics if another node has a longer log, whose tail the
-    /// leader has to replace.
+    /// Counts new leaders that will have to overwrite the tail of a longer log.
     fn count_longer_logs(&mut self) {
         let last = |host: &Host| host.node().map_or(0, |node| node.consensus().log().last());
-        let excess =
-            self.nodes.iter().map(last).max().unwrap_or_default() - last(&self.nodes[self.id]);
+        let longest = self.nodes.iter().map(last).max().unwrap_or_default();
+        let excess = longest - last(&self.nodes[self.id]);
         if excess > 0 {
             self.cx.tally.count("leaders_with_shorter_log");
         }
@@ -194,22 +184,18 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Sends a packet of the node.
     fn send(&mut self, output: Output) {
         let host = &mut self.nodes[self.id];
         let me = Party::Node(self.id);
         let addresses = host.addresses();
+
         match output {
             Output::Peers {
                 to: Destination::Group,
                 packet,
             } if self.cx.config.unicast => {
-                for at in host
-                    .others()
-                    .to_vec()
-                    .into_iter()
-                    .chain(self.cx.config.node.aggregator)
-                {
+                let peers = host.others().to_vec();
+                for at in peers.into_iter().chain(self.cx.config.node.aggregator) {
                     host.count_sent();
                     self.fabric.transmit(
                         (me, addresses.peers),
@@ -239,12 +225,12 @@ impl<'a> Driver<'a> {
                 self.fabric
                     .transmit((me, addresses.requests), to, Via::Unicast, packet, self.cx);
             }
-            _ => unreachable!("a host carries out all other outputs itself"),
+            _ => unreachable!("the host handles all other outputs itself"),
         }
         host.count_sent();
     }
 
-    /// Ends the process of a node that has stopped by itself.
+    /// Handles a node that exited on its own.
     fn stop(&mut self, reason: StopReason) -> Next {
         self.cx
             .record_with(EventKind::Stopped(self.id), || reason.to_string());

@@ -1,4 +1,4 @@
-//! Everything that makes one node act: faults, commands, and the events of the world.
+//! Faults, commands and events for a single node.
 
 use std::time::Duration;
 
@@ -24,9 +24,7 @@ use crate::world::datagram::Datagram;
 use crate::world::fabric::path::Fabric;
 use crate::world::time::event_queue::{Notice, ScheduledEvent};
 
-/// A handle that starts, kills, pauses or commands the node on one host.
-///
-/// If a method makes the node act, it executes the node's outputs before it returns.
+/// Starts, kills, pauses or commands a node. Its outputs are handled before each method returns.
 pub struct NodeMut<'a> {
     id: u16,
     nodes: &'a mut Nodes,
@@ -49,14 +47,11 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    // The life of the process.
-
-    /// Starts a new process for a node that does not run. If the node has stored data, it continues
-    /// from that data at once.
+    /// Starts a stopped node, immediately resuming from its stored data if it has any.
     ///
-    /// An initial member without data gets its first identity again, with another boot id. A real
-    /// node gets that only from a second restore, and only the other members then keep it out. See
-    /// [`start_with`](Self::start_with) for a start that waits until the group adds the node.
+    /// An initial member without data gets its original identity with a new boot id. For a real
+    /// node that takes a second restore, and then only its peers keep it out. Use
+    /// [`start_with`](Self::start_with) to wait for admission instead.
     pub fn start(&mut self) {
         let config = &self.cx.config;
         let host = &mut self.nodes[self.id];
@@ -74,40 +69,42 @@ impl<'a> NodeMut<'a> {
         });
     }
 
-    /// Starts a process on a host where no node runs. It decides its member identity as a real
-    /// process does, and then runs the node. If the start fails, a supervisor retries it with the
-    /// same options.
+    /// Starts a process on an idle host, going through the real startup to determine its identity.
+    /// A failed start is retried with the same options.
     pub fn start_with(&mut self, launch: Launch) {
         if let Some(startup) = self.launcher().launch(launch) {
             self.run(startup);
         }
     }
 
-    /// Kills the node, and [starts](Self::start) it again with another build of the service: the
-    /// world's program with index `program`.
+    /// Kills the node and [starts](Self::start) it with the build at index `program`.
     pub fn restart_with(&mut self, program: usize) {
         self.kill();
         self.nodes[self.id].settings_mut().program = program;
         self.start();
     }
 
-    /// Runs the node with the identity that its start has decided.
+    /// Runs the node once startup has determined its identity.
     pub(crate) fn run(&mut self, startup: Startup) {
         let id = self.id;
         let me = startup.identity.member;
         let now = self.cx.now();
         let found = self.cx.checkers_of(id).starts(&startup);
         self.cx.judge(found);
-        self.cx.observer.faults_mut().admissions +=
-            u64::from(!startup.is_stored && startup.identity.membership.epoch > 1);
+
+        if !startup.is_stored && startup.identity.membership.epoch > 1 {
+            self.cx.observer.faults_mut().admissions += 1;
+        }
         if startup.stale_store.is_some() {
             self.cx.tally.count("starts_with_stale_store");
         }
 
         let host = &mut self.nodes[id];
         let started = host.start(now, startup, &self.cx.config, &self.cx.programs);
-        self.cx.observer.faults_mut().restarts += u64::from(started.has_data);
-        if started.has_other_program {
+        if started.has_data {
+            self.cx.observer.faults_mut().restarts += 1;
+        }
+        if started.is_new_build {
             let number = host.program();
             let version = self.cx.programs[number].versions().version();
             self.cx.tally.count("programs_replaced");
@@ -117,14 +114,15 @@ impl<'a> NodeMut<'a> {
                 version,
             });
         }
+
         if self.cx.config.router.is_some() {
-            // A restarted worker is a new service without state.
+            // A restarted worker is a fresh, stateless service.
             *self.cx.checkers_of(id) = self.cx.new_checkers();
         }
         self.cx.checkers_of(id).started(me, started.remembers);
         self.cx.record(EventKind::Started(id));
 
-        // A script may admit a node while a process on its host is still starting up.
+        // A script may admit a node while a process on its host is still in startup.
         let addresses = if host.is_starting() {
             None
         } else {
@@ -133,6 +131,7 @@ impl<'a> NodeMut<'a> {
         self.fabric
             .start_protectors(Party::Node(id), addresses, host.date(now));
         self.nodes.resolve_peers(id);
+
         if let Some(node) = self.nodes[id].node() {
             self.cx
                 .judge(memory::restarted(node, &self.cx.config.node.limits));
@@ -140,13 +139,12 @@ impl<'a> NodeMut<'a> {
         self.drive();
     }
 
-    /// Kills the node, also during its start. Its memory is lost, and its disk may lose data that
-    /// was not synced.
+    /// Kills the node, even during startup. Unsynced data may be lost.
     pub fn kill(&mut self) {
         self.nodes.kill(self.id, self.cx);
     }
 
-    /// Pauses the node. Datagrams wait in its sockets.
+    /// Pauses the node, leaving datagrams queued in its sockets.
     pub fn pause(&mut self) {
         let host = &mut self.nodes[self.id];
         if host.node().is_some() && host.backlog().pause() {
@@ -176,8 +174,7 @@ impl<'a> NodeMut<'a> {
         self.wake();
     }
 
-    /// Breaks the connection to the node `peer`, if both run. This node then believes that the
-    /// process of `peer` has ended.
+    /// Breaks the connection to a running `peer`, so that this node believes it has exited.
     pub fn break_connection(&mut self, peer: u16) {
         if self.nodes[self.id].node().is_some()
             && let Some(member) = self.nodes[peer].node().map(Node::me)
@@ -187,10 +184,10 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Tells the node that the process of `member` with this boot id has ended.
+    /// Notifies the node that a peer's process has exited.
     pub fn notify_exit(&mut self, member: MemberId, boot_id: u64) {
         if self.nodes[self.id].node().is_some() {
-            self.cx.record(EventKind::ToldOfEnd {
+            self.cx.record(EventKind::ExitNotified {
                 to: self.id,
                 about: member.node().0,
             });
@@ -198,14 +195,15 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Lets the state of the node differ from that of the others without a violation. This is for
-    /// scenarios in which the replicas have to find the difference themselves.
+    /// Lets this node's state diverge without a violation, for scenarios in which the replicas must
+    /// detect that themselves.
     pub fn exempt_state(&mut self) {
         self.cx.checkers_of(self.id).exempt_state(NodeId(self.id));
     }
 
-    /// Starts a local read that waits for the position `after`, for at most `timeout`. Returns
-    /// `None` if the node does not run or is paused. The result comes from
+    /// Starts a local read that waits up to `timeout` for the position `after`.
+    ///
+    /// Returns `None` if the node is stopped or paused. The result appears in
     /// [`Host::take_local_replies`](super::host::Host::take_local_replies).
     pub fn read_locally(
         &mut self,
@@ -217,29 +215,23 @@ impl<'a> NodeMut<'a> {
         if host.is_paused() {
             return None;
         }
-        host.take_left_report(self.cx.now());
+        host.deliver_deferred_report(self.cx.now());
 
         let now = host.timer().local(self.cx.now());
         let process = host.process_mut()?;
         let id = process.local_reads().next_id();
-        process.read_locally(
-            now,
-            LocalRead {
-                id,
-                query,
-                after,
-                deadline: now + timeout,
-            },
-        );
+        let read = LocalRead {
+            id,
+            query,
+            after,
+            deadline: now + timeout,
+        };
+        process.read_locally(now, read);
         self.drive();
         Some(id)
     }
 
-    // Commands of an operator (docs/internals/protocol/restart.md,
-    // docs/internals/protocol/membership.md#membership).
-
-    /// Calls the node with the time of its clock, and executes its outputs. Returns `None` if the
-    /// node does not run.
+    /// Calls a running node with its local time, then drives it.
     pub(crate) fn call<T>(&mut self, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
         let host = &mut self.nodes[self.id];
         let local = host.timer().local(self.cx.now());
@@ -248,7 +240,7 @@ impl<'a> NodeMut<'a> {
         Some(result)
     }
 
-    /// Lets the node continue alone, because the majority of its group is lost.
+    /// Lets the node continue alone after losing its majority.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -258,54 +250,48 @@ impl<'a> NodeMut<'a> {
             .unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
-    /// Prepares the node for being stopped, and returns whether a leader transfer has begun; see
-    /// [`Node::resign`].
+    /// Calls [`Node::resign`], and returns whether a leader transfer started.
     pub fn resign(&mut self) -> bool {
         self.call(Node::resign).unwrap_or(false)
     }
 
-    /// Lets the node store the hash of its entries before it is stopped. Returns whether that is
-    /// done, or impossible; see [`Node::store_last_hash`].
+    /// Calls [`Node::store_last_hash`], and returns whether it's done or impossible.
     pub fn store_last_hash(&mut self) -> bool {
         self.call(|node, _| node.store_last_hash()).unwrap_or(true)
     }
 
-    /// Makes the node accept its leader's state when the replicas have diverged, as
-    /// `hovercraft cluster accept-state` does.
+    /// Resolves a divergence in the leader's favour, like `hovercraft cluster accept-state`.
     pub fn accept_state_of_leader(&mut self) {
-        if self.nodes[self.id]
-            .node()
-            .is_some_and(|node| node.disputed_at().is_some())
+        if let Some(node) = self.nodes[self.id].node()
+            && node.disputed_at().is_some()
         {
             self.cx.checkers_of(self.id).defers(NodeId(self.id));
         }
         self.call(|node, _| node.accept_state_of_leader());
     }
 
-    /// Makes the node take a snapshot; see [`Node::take_snapshot`].
+    /// Calls [`Node::take_snapshot`].
     pub fn take_snapshot(&mut self) -> bool {
         self.call(|node, _| node.take_snapshot()).unwrap_or(false)
     }
 
-    /// Tells a running node that the clocks are right although they have jumped, as
-    /// `hovercraft cluster accept-time` does.
+    /// Confirms a clock jump, like `hovercraft cluster accept-time`.
     pub fn accept_time(&mut self) {
         self.call(Node::accept_time);
     }
 
-    // Addresses (docs/internals/protocol/networks.md#members-that-move).
-
-    /// Gives the host another address. Datagrams to the old one are lost. The node learns its new
-    /// address, as from the operating system.
+    /// Moves the host to a new address and tells its node. Datagrams to the old address are lost.
+    ///
+    /// See docs/internals/protocol/networks.md#members-that-move.
     pub fn move_host(&mut self) {
-        self.nodes[self.id].move_on();
+        self.nodes[self.id].move_to_next_address();
         self.fabric
             .reroute(self.id, self.nodes[self.id].addresses());
         self.cx.observer.faults_mut().moves += 1;
         self.tell_address(self.id);
     }
 
-    /// Returns the host to its previous address.
+    /// Moves the host back to its previous address.
     pub fn move_host_back(&mut self) {
         self.nodes[self.id].move_back();
         self.fabric
@@ -313,12 +299,13 @@ impl<'a> NodeMut<'a> {
         self.tell_address(self.id);
     }
 
-    /// Tells the node the present address of the node `of`, as a name server does.
+    /// Tells the node the current address of node `of`, like a name server.
     pub fn tell_address(&mut self, of: u16) {
         let addresses = self.nodes[of].addresses();
         let Some(node) = self.nodes[self.id].node_mut() else {
             return;
         };
+
         if of == self.id
             && let Some(seals) = self.fabric.seals_mut()
         {
@@ -327,11 +314,8 @@ impl<'a> NodeMut<'a> {
         node.handle_address(NodeId(of), &[addresses]);
     }
 
-    // Events of the world.
-
-    /// Handles a datagram that reaches a socket of the host.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
-        // With seals, a waiting process has only the packet protector of its operator here.
+        // With seals, a starting process has only an operator's protector.
         let starter_listens = self.nodes[self.id].is_starting() && self.fabric.seals().is_none();
         let socket = match (datagram.address.port(), datagram.via) {
             (START_PORT, _) => None,
@@ -347,8 +331,7 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Hands a datagram to the node if that takes no time. Otherwise the datagram waits in its
-    /// socket.
+    /// Handles a datagram immediately if that takes no time, and queues it otherwise.
     fn read_or_queue(&mut self, datagram: Datagram) {
         let NetworkConfig {
             processing,
@@ -357,7 +340,7 @@ impl<'a> NodeMut<'a> {
         } = *self.fabric.transit().config();
         let now = self.cx.now();
         let host = &mut self.nodes[self.id];
-        if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
+        if host.node().is_none() || (host.reads_instantly(processing) && host.backlog().is_idle()) {
             self.driver().receive(datagram, now, true);
             self.drive();
             return;
@@ -369,23 +352,22 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
-    /// Starts processing the next datagram, unless there is none, or one is in progress.
     fn begin_read(&mut self) {
         let host = &mut self.nodes[self.id];
-        if let Some(generation) = host.backlog().begin_read() {
-            let wait = host.processing(self.fabric.transit().config().processing);
-            let begins = host.backlog().busy_until().max(self.cx.now());
-            self.cx.event_queue.schedule(
-                begins + wait,
-                ScheduledEvent::Read {
-                    node: self.id,
-                    generation,
-                },
-            );
-        }
+        let Some(generation) = host.backlog().begin_read() else {
+            return;
+        };
+
+        let duration = host.processing(self.fabric.transit().config().processing);
+        let start = host.backlog().busy_until().max(self.cx.now());
+        let event = ScheduledEvent::Read {
+            node: self.id,
+            generation,
+        };
+        self.cx.event_queue.schedule(start + duration, event);
     }
 
-    /// Ends the processing of a datagram: the node takes a batch from its sockets, and reacts.
+    /// Completes a read by feeding the node a batch from its sockets.
     pub(crate) fn end_read(&mut self, generation: u64) {
         let id = self.id;
         if !self.nodes[id].backlog().end_read(generation) {
@@ -409,55 +391,59 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
-    /// Handles the node's timeout. A paused node wakes up when it resumes.
+    /// Handles the node's timeout, or defers it until a paused node resumes.
     pub(crate) fn wake(&mut self) {
         let host = &mut self.nodes[self.id];
         if host.is_paused() {
             return;
         }
-        host.take_left_report(self.cx.now());
+
+        host.deliver_deferred_report(self.cx.now());
         self.call(|node, now| {
             node.handle_timeout(now);
             node.probe_paths(now);
         });
     }
 
-    /// Handles a timeout of the process that is starting up, if there is one.
+    /// Handles a timeout during startup.
     pub(crate) fn wake_starter(&mut self) {
         if let Some(startup) = self.launcher().drive() {
             self.run(startup);
         }
     }
 
-    /// Handles the closed connection between `member` and the process number `process` of this
-    /// host.
+    /// Handles the closing of the connection between `member` and this host's `process`.
     pub(crate) fn handle_exit(&mut self, process: u64, member: MemberId, boot_id: u64) {
         let is_cut = self
             .fabric
             .transit()
             .is_blocked(Party::Node(member.node().0), Party::Node(self.id));
         let host = &mut self.nodes[self.id];
-        // Only the process that had a connection to the member learns that it was closed.
-        if host.starts() == process && !is_cut && !host.backlog().defer_exit(member, boot_id) {
+
+        // Only the process that held the connection sees it close.
+        if host.starts() != process || is_cut {
+            return;
+        }
+        if !host.backlog().defer_exit(member, boot_id) {
             self.notify_exit(member, boot_id);
         }
     }
 
-    /// Completes a disk sync or a snapshot store job of the process number `process`.
+    /// Completes a sync or snapshot store job started by `process`.
     pub(crate) fn end_storage_work(&mut self, process: u64, notice: Notice) {
         if self.nodes[self.id].end_storage_work(notice, process, &mut self.cx.event_queue) {
             self.drive();
         }
     }
 
-    /// Tells the node how far its slow service has executed the log.
+    /// Reports a slow service's progress to the node.
     pub(crate) fn report_applied(&mut self) {
         if self.nodes[self.id].report_applied(self.cx.now()) {
             self.drive();
         }
     }
 
-    /// Executes all outputs of the node, and restarts it if it stops because of damaged data.
+    /// Handles the node's outputs, restarting it if it stops on damaged data.
     fn drive(&mut self) {
         if self.driver().drive() == Next::Restart {
             self.cx.tally.count("restarts_for_damage");

@@ -1,4 +1,4 @@
-//! The host of a node, on which one process after another runs.
+//! The machine that a node's processes run on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::backlog::Backlog;
-use super::process::{Drained, End, Process};
+use super::process::{Drained, End, Process, Shadows};
 use super::starter::{Launch, Starter};
 use super::traces::Traces;
 use crate::addresses::{addresses, after_moves, first_membership, member, octets};
@@ -44,119 +44,101 @@ use crate::world::time::clock::{Clock, true_time_of_day, wall_time};
 use crate::world::time::event_queue::{EventQueue, Notice, ScheduledEvent};
 use crate::world::time::timer::Timer;
 
-/// Datagram counts of a node. A multicast datagram counts once for the sender, and once for each
-/// receiver.
+/// A node's datagram counts. A multicast counts once for its sender and once per receiver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Packets {
-    /// Datagrams sent to clients and to nodes.
+    /// Datagrams sent.
     pub sent: u64,
     /// Datagrams received.
     pub received: u64,
 }
 
-/// The state with which a process has started.
+/// The conditions in which a process started.
 pub(super) struct Started {
-    /// Whether the process has found data on its disk.
+    /// Whether it found data on disk.
     pub(super) has_data: bool,
-    /// Whether the process still has the term, vote and entries that the previous one persisted,
-    /// because its disk is unchanged.
+    /// Whether it still has everything that its predecessor persisted.
     pub(super) remembers: bool,
-    /// Whether the process runs a different program (build of the service) than the previous one on
-    /// this host.
-    pub(super) has_other_program: bool,
+    /// Whether its build differs from its predecessor's.
+    pub(super) is_new_build: bool,
 }
 
-/// A machine for one node, with its clock, its sockets and its storage.
+/// A node's machine, with its clock, sockets and storage.
 ///
-/// The public methods read the machine and change its settings. None of them makes the node act.
+/// The public methods inspect or configure it, but never drive the node.
 pub struct Host {
     id: u16,
     process: Option<Process>,
-    /// The node's process during its startup, until it has decided under which member identity it
-    /// runs.
+    /// A process that is still determining its identity.
     starter: Option<Starter>,
-    /// Number of startup attempts on this host so far, including failed ones.
+    /// Startup attempts, including failed ones.
     launches: u64,
-    /// Number of processes started here so far, which is the number of the current one.
+    /// Processes started so far, which is also the current one's number.
     starts: u64,
-    /// Index, among the world's programs (builds of the service), of the one that the current or
-    /// last process runs.
+    /// Index of the latest process's build.
     program: usize,
-    /// Boot id of the current process.
     boot_id: u64,
-    /// Member id of the node that ran here last, and the membership with which that member was
-    /// first started.
+    /// The latest member to run here, and its initial membership.
     identity: Option<(MemberId, Membership)>,
-    /// Whether the member that ran here last has lost its state, because it had no disk or its disk
-    /// was replaced.
+    /// Whether that member lost its state, because its disk was replaced or it had none.
     is_gone: bool,
-    /// Whether the node is an independent worker behind a router.
+    /// Whether the node is a router's worker.
     is_worker: bool,
     traces: Traces,
     stopped: Option<StopReason>,
     backlog: Backlog,
     timer: Timer,
     volume: Volume,
-    /// Whether the data on the disk was replaced by an earlier copy since the last process started.
+    /// Whether the disk was rolled back since the last start.
     is_put_back: bool,
-    /// Time that has passed in [leaps](crate::world::ClocksMut::leap), on top of the world's time.
+    /// Total time skipped by [leaps](crate::world::ClocksMut::leap).
     leaped: Duration,
     settings: HostSettings,
-    /// Number of further outputs after which the node crashes, if it is to crash.
+    /// Outputs left before a planned crash.
     crash_after: Option<u32>,
-    /// Whether an event is scheduled that tells the node, after `service_delay`, how far its
-    /// service has executed the log.
+    /// Whether a [`ScheduledEvent::Applied`] is pending.
     is_report_pending: bool,
-    /// Number of times that the host has changed its address.
+    /// Address changes so far.
     moves: u8,
     packets: Packets,
-    /// Role and term that were last recorded as an event for the current process, to detect
-    /// changes.
+    /// The last role and term recorded for the current process.
     role: Option<(Role, Term)>,
-    /// Peer addresses of the other members that the process knows.
+    /// Peer addresses of the other known members, for use without multicast.
     others: Vec<Address>,
-    /// Epoch of the latest membership in the node's log.
     epoch: u64,
-    /// The newest state that a local read of an earlier process has seen.
+    /// The newest position seen by an earlier process's local reads.
     read_locally: Position,
 }
 
-/// The settings in which a host may differ from the others. They outlast its processes.
+/// Per-host settings, which survive restarts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostSettings {
-    /// Number of the program that the next process runs, from 0; see
+    /// Index of the build for the next start; see
     /// [`World::with_programs`](crate::World::with_programs).
     pub program: usize,
-    /// Build id of the program, which the node reads at its next start. With 0, the build id is the
-    /// program's index plus 1.
+    /// Build id for the next start. 0 means `program + 1`.
     pub build: u64,
-    /// Log index at which the operator accepts that the service's replies have changed. The node
-    /// reads it at its next start.
+    /// Log index at which the operator accepts changed replies, read at the next start.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Whether a panic of the service halts the execution of entries in the next process, until an
-    /// operator skips the entry. Otherwise the panic ends the run.
+    /// Whether, from the next start, a service panic halts execution until an operator skips the
+    /// entry, instead of failing the run.
     pub may_halt: bool,
-    /// Limits of sessions, which the node reads at its next start. With `None`, the world's
-    /// configuration applies.
+    /// Overrides the world's session limits at the next start.
     pub sessions: Option<SessionLimits>,
-    /// Processing time for each datagram. With `None`, the value in the [network's
-    /// configuration](crate::NetworkConfig::processing) applies.
+    /// Overrides [`NetworkConfig::processing`](crate::NetworkConfig::processing).
     pub processing: Option<Duration>,
-    /// Further processor time for each datagram that the node receives or sends in a
-    /// [batch](WorldConfig::read_at_once). The node does nothing else until the end of its next
-    /// batch.
+    /// Extra CPU time per datagram received or sent in a [batch](WorldConfig::read_at_once). The
+    /// node does nothing else until its next batch ends.
     pub datagram_time: Duration,
-    /// Time that the service needs for each request, on a thread of its own. Later work waits.
+    /// Time the service takes per request, on its own thread.
     pub service_time: Duration,
-    /// Time after which the node learns that its service has executed an entry, as with a service
-    /// on another thread.
+    /// Delay before the node learns that an entry was executed, as with a separate apply thread.
     pub service_delay: Duration,
-    /// Offset of the host's wall clock from the true time of day, in nanoseconds.
+    /// The wall clock's error, in nanoseconds.
     pub time_of_day_error: i64,
 }
 
 impl Host {
-    /// Creates a host on which nothing runs.
     pub(super) fn new(id: u16, world: &WorldConfig) -> Self {
         Self {
             id,
@@ -191,103 +173,98 @@ impl Host {
         }
     }
 
-    /// Returns the id of the host, which is that of its node.
+    /// The id of the host and its node.
     pub fn id(&self) -> u16 {
         self.id
     }
 
-    /// Returns the node's core, if the node runs.
+    /// The running node's core.
     pub fn node(&self) -> Option<&Node> {
         self.process.as_ref().map(Process::node)
     }
 
-    /// Returns why the node stopped by itself, if it did.
+    /// Why the node exited on its own, if it did.
     pub fn stopped(&self) -> Option<&StopReason> {
         self.stopped.as_ref()
     }
 
-    /// Returns the number of the program that runs here, or ran here last.
+    /// Index of the latest process's build.
     pub fn program(&self) -> usize {
         self.program
     }
 
-    /// Returns whether the node is paused.
+    /// Whether the node is paused.
     pub fn is_paused(&self) -> bool {
         self.backlog.is_paused()
     }
 
-    /// Returns whether a process on this host has yet to decide under which identity it runs.
+    /// Whether a process is still determining its identity.
     pub fn is_starting(&self) -> bool {
         self.starter.is_some()
     }
 
-    /// Returns whether the node on this host has lost its term, vote and log, so that it must
-    /// rejoin under a new identity (another incarnation). Always false behind a router.
+    /// Whether the node lost its term, vote and log, and must rejoin as a new incarnation.
     pub fn is_gone(&self) -> bool {
-        // A router's workers make no promises.
+        // A router's workers make no promises, so they have nothing to lose.
         self.is_gone && !self.is_worker
     }
 
-    /// Returns the identity of the node that runs here, or ran here last.
+    /// The latest member to run here.
     pub fn member(&self) -> Option<MemberId> {
         self.identity.as_ref().map(|(me, _)| *me)
     }
 
-    /// Returns the member identity of the running node. If no node runs, returns the identity
-    /// stored on the disk, which the next start will find.
+    /// The running node's identity, or else the one on disk.
     pub fn stored_identity(&self) -> Option<&Identity> {
         self.traces.identity()
     }
 
-    /// Returns whether the node was first started as the only voter of its group. If it restarts
-    /// with that membership, it elects itself without asking other nodes.
+    /// Whether the node's initial membership has it as the only voter, so that restarting with it
+    /// elects the node unilaterally.
     pub fn began_alone(&self) -> bool {
         self.identity
             .as_ref()
             .is_some_and(|(me, first)| first.voters().eq([*me]))
     }
 
-    /// Returns whether the node that runs here, or ran here last, is an initial member.
+    /// Whether the latest node here is an initial member.
     pub fn is_initial(&self) -> bool {
         self.identity
             .as_ref()
             .is_some_and(|(_, first)| first.epoch == 1)
     }
 
-    /// Returns the epoch of the latest membership in the node's log. The membership may be
-    /// uncommitted, and the node need not run.
+    /// The epoch of the latest membership in the log, committed or not, even if the node is
+    /// stopped.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Returns the present addresses of the node.
+    /// The node's current addresses.
     pub fn addresses(&self) -> Addresses {
         let Addresses {
             peers,
             requests,
             group_requests,
         } = addresses(self.id);
-        let now = |address| after_moves(address, self.moves);
+        let moved = |address| after_moves(address, self.moves);
         Addresses {
-            peers: now(peers),
-            requests: now(requests),
-            group_requests: group_requests.map(now),
+            peers: moved(peers),
+            requests: moved(requests),
+            group_requests: group_requests.map(moved),
         }
     }
 
-    /// Returns the number of datagrams that all processes here have sent and received so far.
+    /// Datagram counts over all processes.
     pub fn packets(&self) -> Packets {
         self.packets
     }
 
-    /// Returns the host's time of day at the moment `now` of the world. Jumps and stalls of the
-    /// monotonic clock do not change it.
+    /// The wall-clock time at world time `now`, unaffected by jumps and stalls of the monotonic
+    /// clock.
     pub fn time_of_day(&self, now: Instant) -> UnixTime {
-        UnixTime::from_nanos(
-            true_time_of_day(now + self.leaped)
-                .as_nanos()
-                .saturating_add_signed(self.settings.time_of_day_error),
-        )
+        let nanos = true_time_of_day(now + self.leaped).as_nanos();
+        UnixTime::from_nanos(nanos.saturating_add_signed(self.settings.time_of_day_error))
     }
 
     /// Advances the time of day and the uptime.
@@ -295,43 +272,42 @@ impl Host {
         self.leaped += by;
     }
 
-    /// Returns the disk and the snapshot store.
+    /// The disk and snapshot store.
     pub fn volume(&self) -> &Volume {
         &self.volume
     }
 
-    /// Returns the disk and the snapshot store, to change their behaviour.
+    /// The disk and snapshot store, for injecting faults.
     pub fn volume_mut(&mut self) -> &mut Volume {
         &mut self.volume
     }
 
-    /// Returns the settings, to change them.
+    /// The host's settings.
     pub fn settings_mut(&mut self) -> &mut HostSettings {
         &mut self.settings
     }
 
-    /// Kills the node in the middle of its work: after `outputs` further outputs of its core. A
-    /// real process can die between any two outputs.
+    /// Crashes the node after `outputs` more outputs, since a real process can die between any two.
     pub fn crash_after(&mut self, outputs: u32) {
-        self.crash_after = self.process.is_some().then_some(outputs);
+        self.crash_after = if self.process.is_some() {
+            Some(outputs)
+        } else {
+            None
+        };
     }
 
-    /// Cancels a pending [`crash_after`](Self::crash_after) and all pending disk faults (traps) of
-    /// the volume, if the node has not crashed yet.
+    /// Cancels a pending [`crash_after`](Self::crash_after) and any disk traps.
     pub fn spare(&mut self) {
         self.crash_after = None;
         self.volume.spare();
     }
 
-    /// Takes the results of the [local reads](crate::world::NodeMut::read_locally) that the running
-    /// process has ended.
+    /// Drains the results of completed [local reads](crate::world::NodeMut::read_locally).
     pub fn take_local_replies(&mut self) -> Vec<LocalReply> {
         self.process
             .as_mut()
             .map_or_else(Vec::new, |process| process.local_reads().take_replies())
     }
-
-    // Parts and state that only the world uses.
 
     pub(crate) fn process(&self) -> Option<&Process> {
         self.process.as_ref()
@@ -353,7 +329,7 @@ impl Host {
         self.starter.take()
     }
 
-    /// Returns whether the next start would find no stored data or marker from an earlier process.
+    /// Whether the next start would find no data or marker from an earlier process.
     pub(super) fn is_blank(&self) -> bool {
         self.traces.found(self.volume.broken_data()) == Found::default()
     }
@@ -370,68 +346,52 @@ impl Host {
         &mut self.timer
     }
 
-    /// Returns the number of processes started here so far, which is the number of the current one.
     pub(super) fn starts(&self) -> u64 {
         self.starts
     }
 
-    /// Returns the boot id of the current or last process.
     pub(super) fn boot_id(&self) -> u64 {
         self.boot_id
     }
 
-    /// Returns the boot id (the random id of a node's storage) for the next node on this host. The
-    /// value stays the same until a node runs here.
+    /// The next node's boot id, which is stable until a node runs here.
     pub(crate) fn next_boot_id(&self, world: &WorldConfig) -> u64 {
-        stream(
-            world.seed,
-            "next boot id",
-            u64::from(self.id) << 32 | self.starts,
-        )
-        .random_range(1..=u64::MAX)
+        let number = u64::from(self.id) << 32 | self.starts;
+        stream(world.seed, "next boot id", number).random_range(1..=u64::MAX)
     }
 
-    /// Returns the [time of day](Self::time_of_day) in the unit of packet protectors.
     pub(super) fn date(&self, now: Instant) -> WallTime {
         wall_time(self.time_of_day(now))
     }
 
-    /// Returns the peer addresses of the other members that the process knows. If the network has
-    /// no multicast, the process sends one copy to each.
     pub(super) fn others(&self) -> &[Address] {
         &self.others
     }
 
-    /// Returns the processing time for each datagram, which is `usual` unless the host has its own.
-    pub(super) fn processing(&self, usual: Duration) -> Duration {
-        self.settings.processing.unwrap_or(usual)
+    pub(super) fn processing(&self, default: Duration) -> Duration {
+        self.settings.processing.unwrap_or(default)
     }
 
-    /// Returns whether the node processes received datagrams in zero time. `usual` is the
-    /// processing time of hosts without a setting of their own.
-    pub(super) fn reads_at_once(&self, usual: Duration) -> bool {
-        self.processing(usual).is_zero() && self.settings.datagram_time.is_zero()
+    pub(super) fn reads_instantly(&self, default: Duration) -> bool {
+        self.processing(default).is_zero() && self.settings.datagram_time.is_zero()
     }
 
-    /// Returns whether the processor is occupied with datagrams that cost it time.
+    /// Whether the CPU is occupied with datagrams.
     fn is_busy(&self) -> bool {
         self.backlog.is_reading() && !self.settings.datagram_time.is_zero()
     }
 
-    /// Keeps the processor busy for `datagram_time` for each datagram sent or received since the
-    /// packet counts were `before`.
+    /// Charges `datagram_time` for each datagram handled since `before`.
     pub(super) fn charge(&mut self, now: Instant, before: Packets) {
         let count = self.packets.sent + self.packets.received - before.sent - before.received;
         self.backlog
             .occupy(now + self.settings.datagram_time * count as u32);
     }
 
-    /// Gives the host its next address.
-    pub(super) fn move_on(&mut self) {
+    pub(super) fn move_to_next_address(&mut self) {
         self.moves = self.moves.wrapping_add(1);
     }
 
-    /// Gives the host its previous address.
     pub(super) fn move_back(&mut self) {
         self.moves = self.moves.saturating_sub(1);
     }
@@ -440,10 +400,8 @@ impl Host {
         self.packets.sent += 1;
     }
 
-    // The life of processes.
-
-    /// Begins the startup of a node: creates the process that decides its member identity. `hosts`
-    /// are the present addresses of all hosts.
+    /// Creates the process that determines the node's identity. `hosts` holds all current
+    /// addresses.
     pub(super) fn launch(
         &mut self,
         now: Instant,
@@ -452,22 +410,19 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) {
-        let mut rng = stream(
-            world.seed,
-            "start",
-            u64::from(self.id) << 32 | self.launches,
-        );
-        let alone = || Membership::of_voters([(member(self.id), addresses(self.id))]);
+        let number = u64::from(self.id) << 32 | self.launches;
+        let mut rng = stream(world.seed, "start", number);
+        let first = if world.router.is_some() {
+            Membership::of_voters([(member(self.id), addresses(self.id))])
+        } else {
+            first_membership(world.nodes)
+        };
         let config = StartConfig {
             group: world.node.group,
             node: NodeId(self.id),
             name: None,
             is_replicated: world.node.mode != Mode::Unreplicated,
-            first: if world.router.is_some() {
-                alone()
-            } else {
-                first_membership(world.nodes)
-            },
+            first,
             configured: (1..=world.nodes)
                 .map(|id| (NodeId(id), addresses(id)))
                 .collect(),
@@ -477,12 +432,14 @@ impl Host {
             boot_id: rng.random_range(1..=u64::MAX),
             status: StatusReport::default(),
         };
+
         let found = self.traces.found(self.volume.broken_data());
         self.starter = Some(Starter::new(now, launch, config, found, hosts, rng));
-        (self.launches, self.stopped) = (self.launches + 1, None);
+        self.launches += 1;
+        self.stopped = None;
     }
 
-    /// Applies to the host's storage a write that the node's process makes during its startup.
+    /// Applies a storage write made during startup.
     pub(crate) fn write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
             self.volume.replace(world, self.starts);
@@ -490,14 +447,12 @@ impl Host {
         self.traces.write(write);
     }
 
-    /// Notes that the cluster has refused the configured program at startup. That program then
-    /// counts as the last one that ran here.
-    pub(super) fn note_refused_program(&mut self) {
+    /// A build that the cluster rejected at startup still counts as the latest one here.
+    pub(super) fn record_rejected_build(&mut self) {
         self.program = self.settings.program;
     }
 
-    /// Prepares the host for a node whose admission to the group a test script has arranged:
-    /// empties the storage, and stores `identity`.
+    /// Wipes the storage and stores `identity`, for a node admitted by a test script.
     pub(crate) fn join(&mut self, identity: Identity, world: &WorldConfig) {
         for write in [
             Write::SetAside(identity.member.incarnation()),
@@ -508,29 +463,21 @@ impl Host {
         }
     }
 
-    /// Replaces the storage with an empty one.
-    ///
-    /// # Panics
-    /// If the node runs.
     pub(super) fn replace_disk(&mut self, world: &WorldConfig) {
         let id = self.id;
         assert!(
             self.process.is_none(),
-            "the disk of n{id} can be replaced only while the node does not run"
+            "cannot replace the disk of n{id} while it is running"
         );
         self.volume.replace(world, self.starts);
         self.traces = Traces::default();
         self.is_gone = true;
     }
 
-    /// Replaces the data by a copy.
-    ///
-    /// # Panics
-    /// If the node runs, or has no disk.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         assert!(
             self.process.is_none(),
-            "the data of n{} can be replaced only while the node does not run",
+            "cannot replace the data of n{} while it is running",
             self.id
         );
         self.volume.put_back(copy);
@@ -538,7 +485,7 @@ impl Host {
         self.is_put_back = true;
     }
 
-    /// Starts the node's process with the member identity that its startup has decided.
+    /// Starts the node's process once its identity is known.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -551,135 +498,150 @@ impl Host {
             stale_store,
             ..
         } = startup;
-        let has_other_program =
-            std::mem::replace(&mut self.program, self.settings.program) != self.program;
+        let is_new_build = self.program != self.settings.program;
+        self.program = self.settings.program;
         let program = &programs[self.program];
+
         let number = u64::from(self.id) << 32 | self.starts;
         let mut rng = stream(world.seed, "node", number);
         let seed = rng.random();
-        let drawn = rng.random();
+        let feedback_epoch = rng.random();
+
         let loaded = self.volume.load(&identity);
-        let Identity {
-            member: me,
-            boot_id,
-            cluster,
-            membership: first,
-            ..
-        } = identity;
         let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
         let stored = loaded.unwrap_or_default();
-        let started = Started {
-            has_data: stored != Stored::default(),
-            remembers,
-            has_other_program,
-        };
+        let has_data = stored != Stored::default();
 
-        let mut settings = world.node.settings.clone();
-        settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
-        settings.service = Arc::new(program.versions().own().with_version(0));
+        let settings = self.replicated_settings(world, program);
         let service = program.make(self.id);
         let config = NodeConfig {
             allow_over_quota: service.quota_filter(),
-            settings: Settings {
-                cluster,
-                ..settings.clone()
-            },
-            me,
-            boot_id,
             stale_store,
-            membership: first.clone(),
-            addresses: Some(self.addresses()),
             seed,
-            service: Arc::clone(program.versions()),
-            build: if self.settings.build == 0 {
-                self.program as u64 + 1
-            } else {
-                self.settings.build
-            },
-            accept_changed_replies: self.settings.accept_changed_replies,
-            feedback_epoch: drawn,
-            cluster_seed: scramble(drawn),
-            ..world.node.clone()
+            feedback_epoch,
+            cluster_seed: scramble(feedback_epoch),
+            ..self.node_config(&identity, &settings, world, program)
         };
-        let checkers = world.checks.then(|| ProcessCheckers::new(&config, &stored));
+        let checkers = if world.checks {
+            Some(ProcessCheckers::new(&config, &stored))
+        } else {
+            None
+        };
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
         let node = self
             .volume
-            .with_journal(|_, journal| {
-                Node::restart(
-                    clock.local(now),
-                    config,
-                    program.classifier(),
-                    stored,
-                    journal,
-                )
+            .with_journal(|_, wal| {
+                Node::restart(clock.local(now), config, program.classifier(), stored, wal)
             })
             .expect("synced data is complete");
+
         let config = ApplierConfig {
             settings,
             format: program.versions().own().format(),
             forwarders: world.node.forwarders.clone(),
-            feedback_epoch: !drawn,
+            feedback_epoch: !feedback_epoch,
             rounds_after: world.rounds_after,
             ..ApplierConfig::new(NodeId(self.id))
         };
-        let twin = new_twin(number, &config, world, program);
-        let restored = || {
-            Restored::new(
-                program.make(0),
-                config.clone(),
-                stream(world.seed, "restored", number),
-            )
+        let shadows = Shadows {
+            twin: new_twin(number, &config, world, program),
+            restored: new_restored(number, &config, world, program),
         };
-        let copies = (twin, world.restores.then(restored));
         let mut applier = Applier::new(service, config);
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
-        // Without the earlier log, only the leader knows how far reads have come, and it may be
+
+        // Without the earlier log, only the leader knows how far reads had advanced, and it may be
         // deposed.
         let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
-        let local_reads = LocalReads::new(if has_earlier_log {
+        let newest_read = if has_earlier_log {
             self.read_locally
         } else {
             Position::default()
-        });
-        let process = Process::new(
+        };
+        let local_reads = LocalReads::new(newest_read);
+        let mut process = Process::new(
             node,
             applier,
-            copies,
+            shadows,
             checkers,
             local_reads,
             self.settings.may_halt,
         );
-        let process = self.process.insert(process);
         if world.varied_drivers {
-            process.draw_habits(&mut stream(world.seed, "driver", number));
+            process.randomize_driver(&mut stream(world.seed, "driver", number));
         }
 
-        self.is_gone &= self.member() == Some(me);
-        self.identity = Some((me, first));
-        self.timer.start(clock);
-        (self.boot_id, self.stopped, self.role) = (boot_id, None, None);
-        self.starts += 1;
-        started
+        self.install_process(process, identity, clock);
+        Started {
+            has_data,
+            remembers,
+            is_new_build,
+        }
     }
 
-    /// Ends the process and returns it. Its input is lost, and data that the disk has not synced
-    /// may be lost. `reason` says why the node has stopped, if it has done so by itself.
-    pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
-        self.is_gone |= self.process.is_some() && self.volume.stored().is_none();
-        self.starter = None;
-        if self.process.is_some() && self.volume.stored().is_none() {
-            self.traces = Traces::default();
+    fn replicated_settings(&self, world: &WorldConfig, program: &Program) -> Settings {
+        let mut settings = world.node.settings.clone();
+        settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
+        settings.service = Arc::new(program.versions().own().with_version(0));
+        settings
+    }
+
+    fn node_config(
+        &self,
+        identity: &Identity,
+        settings: &Settings,
+        world: &WorldConfig,
+        program: &Program,
+    ) -> NodeConfig {
+        NodeConfig {
+            settings: Settings {
+                cluster: identity.cluster,
+                ..settings.clone()
+            },
+            me: identity.member,
+            boot_id: identity.boot_id,
+            membership: identity.membership.clone(),
+            addresses: Some(self.addresses()),
+            service: Arc::clone(program.versions()),
+            build: match self.settings.build {
+                0 => self.program as u64 + 1,
+                build => build,
+            },
+            accept_changed_replies: self.settings.accept_changed_replies,
+            ..world.node.clone()
         }
-        self.process
-            .iter()
-            .for_each(|process| self.traces.follow(process.node()));
+    }
+
+    fn install_process(&mut self, process: Process, identity: Identity, clock: Clock) {
+        if self.member() != Some(identity.member) {
+            self.is_gone = false;
+        }
+        self.process = Some(process);
+        self.identity = Some((identity.member, identity.membership));
+        self.boot_id = identity.boot_id;
+        self.timer.start(clock);
+        self.stopped = None;
+        self.role = None;
+        self.starts += 1;
+    }
+
+    /// Ends the process, losing its input and possibly its unsynced data. `reason` is set if it
+    /// exited on its own.
+    pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
+        self.starter = None;
         if let Some(process) = &mut self.process {
+            if self.volume.stored().is_none() {
+                self.is_gone = true;
+                self.traces = Traces::default();
+            }
+            self.traces.follow(process.node());
             self.read_locally = process.local_reads().newest();
         }
-        self.stopped = reason.or(self.stopped.take());
+        if reason.is_some() {
+            self.stopped = reason;
+        }
         self.backlog.clear();
         self.timer.clear();
         self.crash_after = None;
@@ -687,9 +649,7 @@ impl Host {
         self.process.take()
     }
 
-    // Input of the node.
-
-    /// Hands a datagram that has `arrived` in its socket to the node, if it runs.
+    /// `arrived` is when the datagram reached the socket.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -700,16 +660,17 @@ impl Host {
         let Some(process) = &mut self.process else {
             return Ok(());
         };
-        // A real socket need not deliver the sender's own multicast, so it does not count as
-        // received.
-        self.packets.received += u64::from(!is_own);
+
+        // A real socket needn't loop back its own multicasts, so don't count them.
+        if !is_own {
+            self.packets.received += 1;
+        }
         let local = self.timer.local(now);
         process.receive(local, local - now.since(arrived), datagram)
     }
 
-    /// Completes a disk sync or a snapshot store job that the process number `started` has
-    /// requested, and schedules the end of the next one. Returns whether the node was notified,
-    /// which it is not if it is paused or that process has ended.
+    /// Completes a sync or snapshot store job of process number `started`, and schedules the next
+    /// one. Returns `false` if that process is paused or gone.
     pub(super) fn end_storage_work(
         &mut self,
         notice: Notice,
@@ -722,28 +683,37 @@ impl Host {
         if started != self.starts || self.backlog.defer(notice) {
             return false;
         }
+
         let now = self.timer.local(event_queue.now());
         let next = match notice {
-            Notice::Synced => self.volume.end_sync().map(|(number, next)| {
-                process.handle_persisted(now, number);
-                next
-            }),
-            Notice::SnapshotStoreDone => self.volume.end_job().map(|(event, next)| {
-                event
-                    .into_iter()
-                    .for_each(|event| process.node_mut().handle_snapshot_store(now, event));
-                next
-            }),
+            Notice::Synced => match self.volume.end_sync() {
+                Ok((number, next)) => {
+                    process.handle_persisted(now, number);
+                    next
+                }
+                Err(error) => {
+                    process.node_mut().handle_storage_error(error);
+                    None
+                }
+            },
+            Notice::SnapshotStoreDone => match self.volume.end_job() {
+                Ok((event, next)) => {
+                    if let Some(event) = event {
+                        process.node_mut().handle_snapshot_store(now, event);
+                    }
+                    next
+                }
+                Err(error) => {
+                    process.node_mut().handle_storage_error(error);
+                    None
+                }
+            },
         };
-        match next {
-            Ok(next) => self.schedule_storage_work(notice, next, event_queue),
-            Err(error) => process.node_mut().handle_storage_error(error),
-        }
+        self.schedule_storage_work(notice, next, event_queue);
         true
     }
 
-    /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has
-    /// begun.
+    /// `wait` is the duration of the work that just started, if any.
     pub(super) fn schedule_storage_work(
         &self,
         notice: Notice,
@@ -751,19 +721,16 @@ impl Host {
         event_queue: &mut EventQueue,
     ) {
         if let Some(wait) = wait {
-            event_queue.schedule_after(
-                wait,
-                ScheduledEvent::Stored {
-                    id: self.id,
-                    process: self.starts,
-                    notice,
-                },
-            );
+            let event = ScheduledEvent::Stored {
+                id: self.id,
+                process: self.starts,
+                notice,
+            };
+            event_queue.schedule_after(wait, event);
         }
     }
 
-    /// Schedules an event that tells the node, after `service_delay`, about the entries that its
-    /// service has executed. Does nothing if the node knows them, or if such an event is pending.
+    /// Schedules a progress report after `service_delay`, if one is owed and none is pending.
     pub(super) fn schedule_report(&mut self, event_queue: &mut EventQueue) {
         let delay = self.settings.service_delay;
         if !delay.is_zero()
@@ -775,49 +742,46 @@ impl Host {
         }
     }
 
-    /// Tells the node how far its delayed service has executed the log, and returns whether it did.
-    /// A paused node gets a later report.
+    /// Returns whether the report was delivered. A paused node gets a later one.
     pub(super) fn report_applied(&mut self, now: Instant) -> bool {
         self.is_report_pending = false;
-        let Some(process) = self.process.as_mut().filter(|_| !self.backlog.is_paused()) else {
+        if self.backlog.is_paused() {
+            return false;
+        }
+        let Some(process) = &mut self.process else {
             return false;
         };
         process.report_applied(self.timer.local(now));
         true
     }
 
-    /// Tells the node how far its service has executed the log, if that report was deferred until
-    /// the node's next input.
-    pub(super) fn take_left_report(&mut self, now: Instant) {
-        self.process
-            .iter_mut()
-            .for_each(|process| process.take_left_report(self.timer.local(now)));
+    /// Delivers a progress report that was deferred until the node's next input.
+    pub(super) fn deliver_deferred_report(&mut self, now: Instant) {
+        if let Some(process) = &mut self.process {
+            process.deliver_deferred_report(self.timer.local(now));
+        }
     }
 
-    /// Tells the node how much space its disk has, if the simulated disk is a small one. `state` is
-    /// the length of the longest snapshot or table file on any disk so far.
+    /// Reports a small disk's free space to the node. `state` is the size of the largest snapshot
+    /// or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
-        let room = self
-            .volume
-            .measure(now, self.process.as_ref().map(Process::node), state);
-        self.node_mut()
-            .into_iter()
-            .zip(room)
-            .for_each(|(node, room)| node.handle_disk_space(room));
+        let node = self.process.as_ref().map(Process::node);
+        if let Some(space) = self.volume.measure(now, node, state)
+            && let Some(node) = self.node_mut()
+        {
+            node.handle_disk_space(space);
+        }
     }
 
-    // Output of the node.
-
-    /// Takes the node's outputs until it has none left. Carries out those that stay on the host,
-    /// collects the packets, and runs the checkers for both.
+    /// Drains and checks the node's outputs, handling the local ones and collecting the packets.
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
         let mut drained = Drained::new();
         checkers.advance(now);
-        drained.end = self.take_outputs(now, checkers, &mut drained);
+        drained.end = self.poll_outputs(now, checkers, &mut drained);
         drained.sends.sort_by_key(|output| !output.is_urgent());
+
         if drained.found.is_ok() && checkers.are_on() {
-            // A node that crashes or stops in the middle of its work may leave its queues
-            // unsettled.
+            // A node that dies mid-step may leave work in its queues.
             let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();
             drained.found = self
                 .check_state(is_settled, checkers)
@@ -826,7 +790,7 @@ impl Host {
         drained
     }
 
-    fn take_outputs(
+    fn poll_outputs(
         &mut self,
         now: Instant,
         checkers: &mut Checkers,
@@ -843,26 +807,32 @@ impl Host {
         if self.volume.has_crashed() {
             return End::Crashed;
         }
+
         drained.judge(process.observe(now));
-        rested.unwrap_or_else(|error| process.node_mut().handle_storage_error(error));
-        // A busy processor acts only at the end of its batch. Otherwise each request that the
-        // service finishes would cause an Append at no cost.
+        if let Err(error) = rested {
+            process.node_mut().handle_storage_error(error);
+        }
+
+        // A busy CPU acts only at the end of its batch. Otherwise every request that the service
+        // finishes would trigger a free Append.
         if is_busy {
             process.serve(now, self.volume.snapshot_store(), checkers, drained);
             process.end_batch(now, drained);
             return End::Waits(process.service_due());
         }
+
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = process.poll_output(now, self.volume.stored(), drained);
             if !matches!(output, Output::Timeout(..))
                 && let Some(left) = &mut self.crash_after
             {
-                let Some(less) = left.checked_sub(1) else {
+                if *left == 0 {
                     return End::Crashed;
-                };
-                *left = less;
+                }
+                *left -= 1;
             }
+
             match output {
                 Output::Apply(work) => {
                     drained.judge(checkers.gives_work(process.node()));
@@ -878,18 +848,21 @@ impl Host {
                 }
                 Output::SnapshotStore(work) => {
                     checkers.snapshot_stores(&work);
-                    drained.snapshot_store = drained
-                        .snapshot_store
-                        .or(self.volume.snapshot_store().push(Job::Work(work)))
+                    let wait = self.volume.snapshot_store().push(Job::Work(work));
+                    drained.snapshot_store = drained.snapshot_store.or(wait);
                 }
-                Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),
+                Output::Persist(batch) => {
+                    let wait = self.volume.submit(batch);
+                    drained.sync = drained.sync.or(wait);
+                }
                 Output::Members(members) => {
                     self.epoch = members.epoch;
-                    let all = members
+                    self.others = members
                         .members
                         .values()
-                        .map(|member| member.addresses.peers);
-                    self.others = all.filter(|at| octets(*at)[3] != self.id as u8).collect();
+                        .map(|member| member.addresses.peers)
+                        .filter(|address| octets(*address)[3] != self.id as u8)
+                        .collect();
                 }
                 Output::Admin(request) => {
                     if process.node_mut().serve_admin(now, &request).is_some() {
@@ -897,7 +870,7 @@ impl Host {
                         process.node_mut().answer_admin(&request, &status);
                     }
                 }
-                // The process has recorded the failure.
+                // Already recorded by the process.
                 Output::LocalReadFailed { .. } => {}
                 Output::Stop(reason) => return End::Stopped(reason),
                 Output::Timeout(..) if process.service_due() <= now => {
@@ -912,12 +885,13 @@ impl Host {
                 Output::Timeout(deadline, _) => {
                     process.end_batch(now, drained);
                     if self.settings.service_delay.is_zero() {
-                        process.leave_report(now);
+                        process.defer_report(now);
                     }
                     return End::Waits(deadline.min(process.service_due()));
                 }
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {
-                    // The leader may begin a membership change before it has no more outputs.
+                    // Check an Arm right away, because the leader may start a membership change
+                    // before its outputs are drained.
                     if let Output::Peers {
                         to: to @ Destination::Aggregator { .. },
                         packet,
@@ -933,16 +907,19 @@ impl Host {
         }
     }
 
-    /// Runs the checkers for the state of the node. `is_settled` means that the node has no more
-    /// outputs.
+    /// `is_settled` means that the node has no more outputs.
     pub(super) fn check_state(
         &mut self,
         is_settled: bool,
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else {
+        if !checkers.are_on() {
+            return Ok(());
+        }
+        let Some(process) = &mut self.process else {
             return Ok(());
         };
+
         process.check()?;
         self.volume.check_restored(process.node(), checkers)?;
         checkers.acted(process.node())?;
@@ -953,7 +930,6 @@ impl Host {
             .check_persisted(process.node(), process.node().consensus().persisted())
     }
 
-    /// Runs the checkers for the packets of the node and for the replies of its applier.
     fn check_packets(
         &self,
         sends: &[Output],
@@ -963,6 +939,7 @@ impl Host {
         let Some(node) = self.node() else {
             return Ok(());
         };
+
         for output in sends {
             let Output::Peers { to, packet } = output else {
                 continue;
@@ -971,9 +948,9 @@ impl Host {
             if !Checkers::inspects(what) || what == "arm" {
                 continue;
             }
+
             let parsed = message(packet);
-            // Other messages may be fragmented. A malformed acknowledgement would pass for packet
-            // loss.
+            // Other messages may be fragmented, but a malformed ack would pass for packet loss.
             assert!(
                 parsed.is_some() || what != "append_ack",
                 "n{} sends a malformed acknowledgement",
@@ -984,18 +961,24 @@ impl Host {
                 self.volume.check_promise(node, *to, &envelope, &message)?;
             }
         }
-        replies
-            .iter()
-            .try_for_each(|(_, packet)| checkers.answered(NodeId(self.id), packet))
+
+        for (_, packet) in replies {
+            checkers.answered(NodeId(self.id), packet)?;
+        }
+        Ok(())
     }
 
-    /// Returns an event if the node's role or term has changed since the last call.
+    /// Returns an event if the role or term changed since the last call.
     pub(super) fn take_role_change(&mut self) -> Option<EventKind> {
         let node = self.process.as_ref()?.node();
         let role = node.consensus().role();
         let term = node.consensus().term();
-        let has_changed = self.role.replace((role, term)) != Some((role, term));
-        has_changed.then(|| EventKind::Role {
+        if self.role == Some((role, term)) {
+            return None;
+        }
+
+        self.role = Some((role, term));
+        Some(EventKind::Role {
             id: self.id,
             role,
             term,
@@ -1004,11 +987,11 @@ impl Host {
         })
     }
 
-    /// Describes the progress of the node in a few words, if it runs.
     pub(super) fn progress(&self) -> String {
         let Some(node) = self.node() else {
             return String::new();
         };
+
         let consensus = node.consensus();
         let term = consensus.term();
         let log = consensus.log();
@@ -1022,9 +1005,8 @@ impl Host {
     }
 }
 
-/// Creates a twin for the process `number`: a second applier with a random number of workers, whose
-/// results must match the first. Returns `None` if that number is 0, `world.workers` is not set, or
-/// the service has no partitions.
+/// Picks a random worker count for a process's twin. There is no twin if the count is 0 or the
+/// service has no partitions.
 fn new_twin(
     number: u64,
     config: &ApplierConfig,
@@ -1032,19 +1014,31 @@ fn new_twin(
     program: &Program,
 ) -> Option<Twin> {
     let mut rng = stream(world.seed, "workers", number);
-    let workers = *[0, 0, 0, 0, 1, 2, 6, 62]
-        .choose(&mut rng)
-        .filter(|count| world.workers && **count > 0)?;
+    let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng)?;
+    if !world.workers || workers == 0 {
+        return None;
+    }
+
     let mut service = program.make(0);
     service.partitions()?;
-    Some(Twin::new(
-        service,
-        ApplierConfig {
-            workers,
-            ..config.clone()
-        },
-        rng,
-    ))
+    let config = ApplierConfig {
+        workers,
+        ..config.clone()
+    };
+    Some(Twin::new(service, config, rng))
+}
+
+fn new_restored(
+    number: u64,
+    config: &ApplierConfig,
+    world: &WorldConfig,
+    program: &Program,
+) -> Option<Restored> {
+    if !world.restores {
+        return None;
+    }
+    let rng = stream(world.seed, "restored", number);
+    Some(Restored::new(program.make(0), config.clone(), rng))
 }
 
 #[cfg(test)]
@@ -1082,9 +1076,11 @@ mod tests {
         world.node.durable = true;
         let mut host = Host::new(1, &world);
         start(&mut host, &world);
+
         host.end_process(None);
         host.put_back(host.volume().copy());
         assert!(!start(&mut host, &world).remembers);
+
         host.end_process(None);
         assert!(start(&mut host, &world).remembers && !host.is_gone());
         assert!(

@@ -1,4 +1,4 @@
-//! The hosts of all nodes.
+//! All node hosts.
 
 use std::ops::{Index, IndexMut};
 
@@ -17,22 +17,17 @@ use crate::world::config::WorldConfig;
 use crate::world::context::Context;
 use crate::world::time::event_queue::ScheduledEvent;
 
-/// The hosts of all nodes, indexed by their ids, and what an observer of all of them can tell about
-/// the cluster.
+/// All node hosts, indexed by id, with an omniscient view of the cluster.
 pub struct Nodes {
     hosts: Vec<Host>,
-    /// The addresses of all hosts, as the simulated name server knows them; empty until they are
-    /// published.
+    /// The name server's records; empty until published.
     published: Vec<Addresses>,
-    /// Random generator for the delays after which nodes learn that another node's process has
-    /// exited.
     exit_delays: SmallRng,
-    /// Length of the longest snapshot or file of tables on a small disk so far.
-    longest_state: u64,
+    /// Size of the largest snapshot or table file on any small disk so far.
+    largest_state: u64,
 }
 
 impl Nodes {
-    /// Creates the hosts of a new world. Nothing runs on them yet.
     pub(crate) fn new(config: &WorldConfig) -> Self {
         Self {
             hosts: (1..=config.hosts())
@@ -40,11 +35,11 @@ impl Nodes {
                 .collect(),
             published: Vec::new(),
             exit_delays: stream(config.seed, "ends", 0),
-            longest_state: 0,
+            largest_state: 0,
         }
     }
 
-    /// Returns all hosts, with or without a node, in the order of their ids.
+    /// All hosts in id order, including those without a node.
     pub fn iter(&self) -> impl Iterator<Item = &Host> {
         self.hosts.iter()
     }
@@ -53,7 +48,7 @@ impl Nodes {
         self.hosts.iter_mut()
     }
 
-    /// Returns the ids of all nodes that stopped by themselves.
+    /// The nodes that exited on their own.
     pub fn stopped(&self) -> Vec<u16> {
         self.iter()
             .filter(|host| host.stopped().is_some())
@@ -61,8 +56,6 @@ impl Nodes {
             .collect()
     }
 
-    /// Returns the id of the leader with the highest term among the nodes that run and are not
-    /// paused.
     pub(crate) fn leader(&self) -> Option<u16> {
         self.iter()
             .filter(|host| !host.is_paused())
@@ -72,32 +65,29 @@ impl Nodes {
             .map(|(_, id)| id)
     }
 
-    /// Returns the core of the [leader](Self::leader).
     pub(crate) fn leading_node(&self) -> Option<&Node> {
         self[self.leader()?].node()
     }
 
-    /// Returns the latest committed membership that the leader knows, if there is a leader.
+    /// The leader's latest committed membership.
     pub fn members(&self) -> Option<&Membership> {
         self.leading_node().map(Node::committed_membership)
     }
 
-    /// Returns whether there is a leader and its latest membership is final: it is committed and
-    /// not joint, and all nodes that are to vote do so.
+    /// Whether the leader's membership is committed, not joint, and has no pending promotions.
     pub fn members_settled(&self) -> bool {
         let Some(node) = self.leading_node() else {
             return false;
         };
         let membership = node.membership();
-        let waits = membership
+        let has_promotions = membership
             .members
             .values()
             .any(|member| member.role == MemberRole::Learner { promote: true });
-        !membership.is_joint() && !waits && node.committed_membership() == membership
+        !membership.is_joint() && !has_promotions && node.committed_membership() == membership
     }
 
-    /// Returns whether there is a leader, and all other members of its group have stored this
-    /// node's boot id (the random id of its storage) on their disks.
+    /// Whether all other members of the leader's group have persisted this node's boot id.
     pub fn is_known_to_all(&self, id: u16) -> bool {
         let Some(member) = self[id].member() else {
             return false;
@@ -105,6 +95,7 @@ impl Nodes {
         let Some(members) = self.members() else {
             return false;
         };
+
         members
             .members
             .keys()
@@ -116,12 +107,11 @@ impl Nodes {
             })
     }
 
-    /// Registers the present addresses of all hosts with the name server.
     pub(crate) fn publish(&mut self) {
         self.published = self.iter().map(Host::addresses).collect();
     }
 
-    /// Tells a new node the published addresses of the others.
+    /// Gives a new node its peers' published addresses.
     pub(super) fn resolve_peers(&mut self, id: u16) {
         let Some(node) = self.hosts[slot(id)].node_mut() else {
             return;
@@ -131,12 +121,11 @@ impl Nodes {
         }
     }
 
-    /// Tells a node how much space its disk has; see [`Host::measure_disk`].
     pub(super) fn measure_disk(&mut self, id: u16, now: Instant) {
-        self.hosts[slot(id)].measure_disk(now, &mut self.longest_state);
+        self.hosts[slot(id)].measure_disk(now, &mut self.largest_state);
     }
 
-    /// Kills the process on a host, and records that as a fault if it has run a node.
+    /// Counts as a fault only if a node was running.
     pub(crate) fn kill(&mut self, id: u16, cx: &mut Context) {
         let host = &self[id];
         if host.node().is_some() {
@@ -146,18 +135,18 @@ impl Nodes {
         self.end_process(id, None, cx);
     }
 
-    /// Ends the process of a node, and schedules the notifications of its exit for the other nodes.
-    /// `reason` says why the node has stopped, if it has done so by itself.
+    /// Ends a process and schedules exit notifications for its peers. `reason` is set if it exited
+    /// on its own.
     pub(crate) fn end_process(&mut self, id: u16, reason: Option<StopReason>, cx: &mut Context) {
         if self.leader() == Some(id) {
             let now = cx.now();
-            let commits = self
+            let commit = self
                 .iter()
                 .filter_map(Host::node)
-                .map(|node| node.consensus().commit());
-            cx.observer
-                .failovers_mut()
-                .leader_ended(now, commits.max().unwrap_or_default());
+                .map(|node| node.consensus().commit())
+                .max()
+                .unwrap_or_default();
+            cx.observer.failovers_mut().leader_ended(now, commit);
         }
 
         let Some(ended) = self[id].end_process(reason) else {
@@ -171,7 +160,7 @@ impl Nodes {
 
         let boot_id = self[id].boot_id();
         for host in self.hosts.iter().filter(|host| host.id() != id) {
-            if let Some(delay) = cx.config.ends.draw_delay(&mut self.exit_delays) {
+            if let Some(delay) = cx.config.ends.sample_delay(&mut self.exit_delays) {
                 let exit = ScheduledEvent::ProcessExit {
                     to: host.id(),
                     process: host.starts(),

@@ -1,4 +1,4 @@
-//! Execution of the actions of a process that has yet to decide its member identity.
+//! Drives a process through startup.
 
 use std::time::Duration;
 
@@ -20,12 +20,11 @@ use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::ScheduledEvent;
 
-/// Maximum delay before the simulated supervisor retries a start that has failed.
+/// The supervisor's maximum delay before retrying a failed start.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
 
-/// Drives the startup on one host, and retries it after a failure.
-///
-/// Each step returns the [`Startup`] once the process has decided. The caller then runs the node.
+/// Drives and retries a host's startup. Each step returns the [`Startup`] once it's known, for the
+/// caller to run the node.
 pub(super) struct Launcher<'a> {
     id: u16,
     nodes: &'a mut Nodes,
@@ -48,13 +47,13 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Creates a process on a host where no node runs.
     pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
         let now = self.cx.now();
         let launch = Launch {
             join: launch.join || self.id > self.cx.config.nodes,
             ..launch
         };
+
         let host = &mut self.nodes[self.id];
         host.launch(
             now,
@@ -63,6 +62,7 @@ impl<'a> Launcher<'a> {
             &self.cx.config,
             &self.cx.programs,
         );
+
         self.fabric
             .start_protectors(Party::Node(self.id), None, host.date(now));
         if !launch.is_prompt {
@@ -72,8 +72,7 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
-    /// Hands a datagram to the process, if there is one. `socket` is `None` for the client socket
-    /// with which the process queries the members.
+    /// `socket` is `None` for the client socket that queries the members.
     pub(super) fn receive(
         &mut self,
         socket: Option<Socket>,
@@ -91,7 +90,6 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
-    /// Executes all actions of the process, if there is one.
     pub(super) fn drive(&mut self) -> Option<Startup> {
         let id = self.id;
         let me = Party::Node(id);
@@ -125,7 +123,6 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Applies a write of the process to the storage of its host.
     fn write(&mut self, write: Write) {
         match &write {
             Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),
@@ -145,14 +142,14 @@ impl<'a> Launcher<'a> {
         self.nodes[self.id].write(write, &self.cx.config);
     }
 
-    /// Switches the world to a newly founded, empty cluster, and discards the data of the `old`
-    /// one. `first` is the identity of its first member.
+    /// Switches to the new, empty cluster founded by `first`, and discards all data of the `old`
+    /// one.
     fn replace_cluster(&mut self, old: ClusterId, first: &Identity) {
         self.cx.tally.count("clusters_founded");
         self.cx
-            .record(EventKind::Start(first.member.node().0, "begins a cluster"));
+            .record(EventKind::Start(first.member.node().0, "founds a cluster"));
 
-        // The old cluster may have added a process before its end, and that has learnt it only now.
+        // The old cluster may have admitted a process that has only just found out.
         for id in 1..=self.cx.config.hosts() {
             if self.nodes[id].stored_identity().is_some() {
                 DiskMut::new(id, self.nodes, self.cx).discard_data();
@@ -164,18 +161,18 @@ impl<'a> Launcher<'a> {
         self.cx.checkers[0].restored_with(&first.membership);
     }
 
-    /// Ends the startup, and retries it unless it has succeeded.
+    /// Finishes the startup, or retries it on failure.
     fn end(&mut self, decision: Decision) -> Option<Startup> {
         let host = &mut self.nodes[self.id];
         let starter = host.take_starter()?;
         let what = match decision {
-            // A world has one cluster at a time. A real node would wait until its operator empties
-            // it.
+            // A world has only one cluster at a time. A real node would wait for its operator to
+            // wipe it.
             Ok(startup)
                 if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) =>
             {
                 host.replace_disk(&self.cx.config);
-                "has joined a cluster that has ended"
+                "joined a cluster that was replaced"
             }
             Ok(startup) => return Some(startup),
             Err(Refusal::Host(_)) => {
@@ -183,14 +180,14 @@ impl<'a> Launcher<'a> {
                 if !self.cx.config.node.durable {
                     host.replace_disk(&self.cx.config);
                 }
-                "dies during its start"
+                "crashes during startup"
             }
             Err(Refusal::Incompatible(_)) => {
-                host.note_refused_program();
+                host.record_rejected_build();
                 self.cx.tally.count("programs_refused");
-                "may not start with its program"
+                "cannot start with its build"
             }
-            Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "may not start",
+            Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "cannot start",
         };
 
         self.cx.record(EventKind::Start(self.id, what));

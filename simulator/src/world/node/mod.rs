@@ -1,7 +1,7 @@
-//! The nodes. Each has a [`Host`](host::Host), on which one process after another runs.
+//! Simulated nodes, each a series of processes on a [`Host`](host::Host).
 //!
-//! [`NodeMut`](handle::NodeMut) passes input to a host. Its `Launcher` executes the actions of a
-//! process that is starting up, and its `Driver` executes the outputs of a running node.
+//! [`NodeMut`](handle::NodeMut) feeds input to a host. Outputs are handled by `Launcher` during
+//! startup, and by `Driver` afterwards.
 
 mod backlog;
 pub(super) mod disk;

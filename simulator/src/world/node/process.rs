@@ -1,4 +1,4 @@
-//! The process of a node: its cores, and the execution of their outputs.
+//! A node's process: its cores, and the execution of their outputs.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -10,13 +10,15 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
-use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork};
+use hovercraft_core::snapshot::{
+    SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted,
+};
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 use rand::Rng;
 
-use super::service_thread::{ServiceThread, Waiting};
+use super::service_thread::{ServiceThread, Stride, Waiting};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
 use crate::checkers::local_reads::LocalReads;
@@ -32,19 +34,19 @@ use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
 use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
-/// The collected outputs of a node.
+/// A node's collected outputs.
 pub(super) struct Drained {
-    /// Packets of the node itself, for other nodes and for clients.
+    /// Packets from the node itself.
     pub(super) sends: Vec<Output>,
-    /// Packets for clients from the applier, the part of the node that executes entries.
+    /// Packets from the applier to clients.
     pub(super) replies: Vec<(Address, Bytes)>,
     /// FEEDBACK for gateways and routers.
     pub(super) feedback: Vec<(Address, Bytes)>,
-    /// Duration of a sync that has begun.
+    /// Duration of a newly started sync.
     pub(super) sync: Option<Duration>,
-    /// Duration of a snapshot store job that has begun.
+    /// Duration of a newly started snapshot store job.
     pub(super) snapshot_store: Option<Duration>,
-    /// The first violation that the outputs show.
+    /// The first violation.
     pub(super) found: checkers::Result,
     pub(super) end: End,
 }
@@ -62,7 +64,6 @@ impl Drained {
         }
     }
 
-    /// Adds the result of a checker.
     pub(super) fn judge(&mut self, found: checkers::Result) {
         if self.found.is_ok() {
             self.found = found;
@@ -70,61 +71,56 @@ impl Drained {
     }
 }
 
-/// Reason why a node has no more outputs.
+/// Why a node has no more outputs.
 pub(super) enum End {
-    /// The node waits, at most until this time.
+    /// Idle until this deadline.
     Waits(Instant),
     Stopped(StopReason),
-    /// The process has crashed between two outputs, so the next ones are lost.
+    /// Crashed between two outputs, losing the rest.
     Crashed,
 }
 
-/// The memory of a node's process.
+/// Extra appliers that execute the same work as the main one, and must agree with it.
+pub(super) struct Shadows {
+    /// Uses parallel workers.
+    pub(super) twin: Option<Twin>,
+    /// Is restored from each snapshot.
+    pub(super) restored: Option<Restored>,
+}
+
+/// A node's in-memory state.
 pub(crate) struct Process {
     node: Node,
     applier: Applier,
     thread: ServiceThread,
-    /// Start of the applier's current batch of work: the time of its last flush of replies, or of
-    /// its first work after being idle.
+    /// When the applier last flushed, or last got work after being idle.
     batch_began: Instant,
-    /// Time for which the applier may batch work before it flushes its replies: the
-    /// [slice](Work::slice) of the last work.
+    /// How long the applier may batch before flushing: the last work's [slice](Work::slice).
     slice: Duration,
-    /// Whether the applier has executed work since its last flush.
     is_unflushed: bool,
-    /// The work that the applier has executed since its last flush, with its state digests, kept
-    /// for the twin (a second applier with worker threads). The twin must not answer before the
-    /// applier.
+    /// Work held back from the twin until the next flush, because the twin must not reply first.
     for_twin: Vec<(Work, Option<StateDigest>)>,
-    /// A second applier that executes the same work on worker threads, and must agree with the
-    /// first.
     twin: Option<Twin>,
-    /// A further applier that is restored from each snapshot and then executes the same work. It
-    /// must agree with the main applier.
     restored: Option<Restored>,
     self_check: SelfCheck,
-    /// The checkers for this process; `None` in a world without checks.
+    /// `None` in a world without checks.
     checkers: Option<ProcessCheckers>,
-    /// Checks that the applier sends the replies that its work requires. It is created at the first
-    /// work, if the checkers are on.
+    /// Checks that the applier sends every reply it owes. Created lazily.
     owed_replies: Option<Replies>,
     local_reads: LocalReads,
-    /// See [`HostSettings::may_halt`](crate::world::HostSettings::may_halt).
     may_halt: bool,
-    /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
+    /// Set when damage has left the applier without a state, so the node must stop.
     has_lost_state: bool,
-    /// Whether the node learns of executed entries only with its next input, unless it waits for
-    /// them. This imitates a separate apply thread.
+    /// Imitates a separate apply thread: progress is reported only with the node's next input,
+    /// unless the node is waiting for it.
     reports_late: bool,
-    /// Time since which a report of executed entries has been deferred until the node's next input.
-    report_left: Option<Instant>,
-    /// The applier's last status report that was passed to the node.
+    /// When the pending progress report was deferred.
+    report_deferred_at: Option<Instant>,
+    /// The last report passed to the node.
     apply_report: ApplyReport,
-    /// Whether the node makes an extra [full pass](Self::pass_again) over all its parts before it
-    /// sleeps, to check that it has forgotten no work.
+    /// Whether to run [`pass_again`](Self::pass_again) before sleeping.
     passes_again: bool,
-    /// Whether a report of executed entries has evicted entries from the in-memory log since the
-    /// last extra full pass (`pass_again`).
+    /// Whether a progress report has evicted log entries from memory since the last `pass_again`.
     has_evicted: bool,
 }
 
@@ -132,7 +128,7 @@ impl Process {
     pub(super) fn new(
         node: Node,
         applier: Applier,
-        (twin, restored): (Option<Twin>, Option<Restored>),
+        Shadows { twin, restored }: Shadows,
         checkers: Option<ProcessCheckers>,
         local_reads: LocalReads,
         may_halt: bool,
@@ -155,18 +151,17 @@ impl Process {
             may_halt,
             has_lost_state: false,
             reports_late: false,
-            report_left: None,
+            report_deferred_at: None,
             apply_report: ApplyReport::default(),
             passes_again: false,
             has_evicted: false,
         }
     }
 
-    /// Chooses at random how this process drives its node: whether it reports executed entries
-    /// late, and whether it makes extra full passes. See
-    /// [`WorldConfig::varied_drivers`](crate::world::WorldConfig::varied_drivers).
-    pub(super) fn draw_habits(&mut self, rng: &mut impl Rng) {
-        (self.reports_late, self.passes_again) = (rng.random_ratio(1, 2), rng.random_ratio(1, 4));
+    /// See [`WorldConfig::varied_drivers`](crate::world::WorldConfig::varied_drivers).
+    pub(super) fn randomize_driver(&mut self, rng: &mut impl Rng) {
+        self.reports_late = rng.random_ratio(1, 2);
+        self.passes_again = rng.random_ratio(1, 4);
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -181,7 +176,6 @@ impl Process {
         &self.applier
     }
 
-    /// Hands a datagram to the node.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -201,18 +195,18 @@ impl Process {
                 .handle_client_packet(now, arrived, via, from, packet);
             return Ok(());
         }
+
         let before = Knowledge::at(what, self.node.consensus());
         let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
-        let checkers = self
-            .checkers
-            .as_mut()
-            .filter(|_| ProcessCheckers::inspects(what));
-        match checkers.and_then(|checkers| Some((checkers, message(packet)?))) {
-            Some((checkers, message)) => {
-                checkers.receive(now, &mut self.node, &message, deliver)?
-            }
-            None => deliver(&mut self.node),
+        if let Some(checkers) = &mut self.checkers
+            && ProcessCheckers::inspects(what)
+            && let Some(message) = message(packet)
+        {
+            checkers.receive(now, &mut self.node, &message, deliver)?;
+        } else {
+            deliver(&mut self.node);
         }
+
         self.observe(now)?;
         if let Some(before) = before
             && let Some(after) = Knowledge::at(what, self.node.consensus())
@@ -222,15 +216,13 @@ impl Process {
         Ok(())
     }
 
-    /// Tells the node that its batches of disk writes up to `number` are durable.
     pub(super) fn handle_persisted(&mut self, now: Instant, number: u64) {
-        self.checkers
-            .iter_mut()
-            .for_each(|checkers| checkers.persisted(now, number));
+        if let Some(checkers) = &mut self.checkers {
+            checkers.persisted(now, number);
+        }
         self.node.handle_persisted(now, number);
     }
 
-    /// Gives the node a local read.
     pub(super) fn read_locally(&mut self, now: Instant, read: LocalRead) {
         self.local_reads.submitted(&read);
         self.node.read_locally(now, read);
@@ -240,22 +232,21 @@ impl Process {
         &mut self.local_reads
     }
 
-    /// Notes that the next step of the node carries out a command of an operator.
-    pub(crate) fn note_command(&mut self) {
-        self.checkers
-            .iter_mut()
-            .for_each(ProcessCheckers::commanded);
+    /// Marks the node's next step as an operator's command.
+    pub(crate) fn mark_command(&mut self) {
+        if let Some(checkers) = &mut self.checkers {
+            checkers.commanded();
+        }
     }
 
-    /// Checks the steps that the node has just taken.
     pub(super) fn observe(&mut self, now: Instant) -> checkers::Result {
-        self.checkers
-            .as_mut()
-            .map_or(Ok(()), |checkers| checkers.observe(now, &self.node))
+        match &mut self.checkers {
+            Some(checkers) => checkers.observe(now, &self.node),
+            None => Ok(()),
+        }
     }
 
-    /// Takes the next output of the node, and checks it. `stored` is the durable data on the node's
-    /// disk, if it has one.
+    /// Polls and checks the node's next output. `stored` is its durable data, if it has a disk.
     pub(super) fn poll_output(
         &mut self,
         now: Instant,
@@ -268,32 +259,28 @@ impl Process {
             }
             output => output,
         };
+
         if let Some(checkers) = &mut self.checkers {
-            drained.judge(checkers.output(
-                now,
-                &self.node,
-                (self.applier.applied(), stored),
-                &output,
-            ));
+            let progress = (self.applier.applied(), stored);
+            drained.judge(checkers.output(now, &self.node, progress, &output));
         }
         drained.judge(self.local_reads.output(&self.node, &output));
         output
     }
 
-    /// Makes a node in a steady state, which wants to sleep until `due`, poll all its parts once
-    /// more, and returns the first output. Reports a violation if that finds work that must not
-    /// wait. Such forgotten work would be a stall that the next tick hides.
+    /// Forces a full poll of a steady node that wants to sleep until `due`. Finding urgent work is
+    /// a violation, because it's a stall that the next tick would hide.
     fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
         let too_old = self.node.counters().requests_refused_waited_too_long;
         self.node.unsettle();
         let output = self.node.poll_output(now);
+
         let may_wait = match &output {
             Output::Timeout(at, _) => *at >= due,
-            // The reason for a failure is checked again before any read is executed.
+            // The failure is rechecked before any read is executed.
             Output::LocalReadFailed { .. } => true,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_)),
-            // A report of the applier moves entries out of the memory, which a leader then reads
-            // ahead.
+            // A progress report evicts entries from memory, which a leader then reads ahead.
             Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
             Output::SnapshotStore(work) => matches!(work, SnapshotStoreWork::Export),
             Output::Persist(batch) => {
@@ -302,12 +289,12 @@ impl Process {
             _ => self.node.counters().requests_refused_waited_too_long > too_old,
         };
         self.has_evicted = false;
+
         if !may_wait {
             let rule = "a turn leaves only the work that may wait for a tick (architecture.md)";
-            let sent = if let Output::Peers { packet, .. } = &output {
-                message(packet)
-            } else {
-                None
+            let sent = match &output {
+                Output::Peers { packet, .. } => message(packet),
+                _ => None,
             };
             let what =
                 format!("would sleep until {due:?}, but a full pass gives {output:?} {sent:?}");
@@ -320,8 +307,7 @@ impl Process {
         output
     }
 
-    /// Queues work for a service that needs `service_time` for each request, plus `delay` for this
-    /// work. Returns the work if the caller can execute it at once.
+    /// See [`ServiceThread::push`].
     pub(super) fn enqueue(
         &mut self,
         now: Instant,
@@ -333,15 +319,14 @@ impl Process {
             self.batch_began = now;
         }
         self.thread
-            .push(now, work, self.node.me().node(), (service_time, delay))
+            .push(now, work, self.node.me().node(), service_time, delay)
     }
 
-    /// Returns when the service finishes the oldest work that waits for it.
     pub(super) fn service_due(&self) -> Instant {
         self.thread.due()
     }
 
-    /// Carries out the waiting work whose time has come.
+    /// Executes the queued work that is due.
     pub(super) fn serve(
         &mut self,
         now: Instant,
@@ -352,15 +337,11 @@ impl Process {
         let served = |applier: &Applier| {
             applier.counters().writes_applied + applier.counters().reads_executed
         };
+
         while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
             let before = served(&self.applier);
-            if let Some(work) = self.execute(
-                now,
-                (work, pace.pauses()),
-                snapshot_store,
-                checkers,
-                drained,
-            ) {
+            let rest = self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
+            if let Some(work) = rest {
                 self.thread
                     .resume(Waiting { work, pace }, self.node.me().node());
             }
@@ -370,49 +351,54 @@ impl Process {
         }
     }
 
-    /// Flushes the applier's replies if no work waits, the batch has used up its time slice, or
-    /// executed entries are unreported. The node must not learn of an applied entry before its
-    /// replies have left.
+    /// Flushes replies when the batch is over. That includes when a progress report is owed,
+    /// because the node must not learn of an applied entry before its replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
-        if self.is_unflushed
-            && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice)
-        {
+        if !self.is_unflushed {
+            return;
+        }
+        if self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice {
             self.flush(now, drained);
         }
     }
 
-    /// Sends the applier's waiting replies and FEEDBACK, and checks them against the extra appliers
-    /// that shadow it (`twin` and `restored`).
+    /// Sends pending replies and FEEDBACK, and checks the replies against the [`Shadows`].
     fn flush(&mut self, now: Instant, drained: &mut Drained) {
-        let earlier = drained.replies.len();
-        (self.batch_began, self.is_unflushed) = (now, false);
+        self.batch_began = now;
+        self.is_unflushed = false;
+
+        let start = drained.replies.len();
         self.applier.flush(&mut |to, packet| {
             if bundles::has_replies(&packet) {
-                &mut drained.replies
+                drained.replies.push((to, packet));
             } else {
-                &mut drained.feedback
+                drained.feedback.push((to, packet));
             }
-            .push((to, packet));
         });
-        let owed_replies = &drained.replies[earlier..];
-        let owed = self.owed_replies.as_mut().map_or(Ok(()), |owed| {
-            owed.sent(owed_replies).and_then(|()| owed.flushed())
-        });
-        let restored = self
-            .restored
-            .as_mut()
-            .map_or(Ok(()), |copy| copy.flush(owed_replies, &self.applier));
-        let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
-            twin.expect(owed_replies);
-            self.for_twin
-                .drain(..)
-                .try_for_each(|(work, digest)| twin.follow(work, digest))
-        });
+
+        let flushed = &drained.replies[start..];
+        let owed = match &mut self.owed_replies {
+            Some(owed) => owed.sent(flushed).and_then(|()| owed.flushed()),
+            None => Ok(()),
+        };
+        let restored = match &mut self.restored {
+            Some(restored) => restored.flush(flushed, &self.applier),
+            None => Ok(()),
+        };
+        let twin = match &mut self.twin {
+            Some(twin) => {
+                twin.expect(flushed);
+                self.for_twin
+                    .drain(..)
+                    .try_for_each(|(work, digest)| twin.follow(work, digest))
+            }
+            None => Ok(()),
+        };
         drained.judge(restored.and(twin).and(owed));
     }
 
-    /// Carries out work for the applier, and checks its results. The replies to a bundle (a request
-    /// with several operations) wait for [`end_batch`](Self::end_batch).
+    /// Executes and checks `work`. Replies to a bundle are held until
+    /// [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -423,16 +409,16 @@ impl Process {
     ) {
         let mut rest = Some(work);
         while let Some(work) = rest {
-            rest = self.execute(now, (work, false), snapshot_store, checkers, drained);
+            rest = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
         }
     }
 
-    /// Like [`apply`](Self::apply), but returns the unexecuted rest of a bundle (a request with
-    /// several operations). With `pauses`, only its first operation is executed.
+    /// Like [`apply`](Self::apply), but returns the unexecuted rest of a bundle.
     fn execute(
         &mut self,
         now: Instant,
-        (work, pauses): (Work, bool),
+        work: Work,
+        stride: Stride,
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut Drained,
@@ -440,7 +426,7 @@ impl Process {
         if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_)) {
             self.flush(now, drained);
         }
-        let is_bundled = is_from_bundle(&work);
+
         match work {
             _ if self.has_lost_state => {}
             Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
@@ -455,63 +441,91 @@ impl Process {
                     .expect("a halted applier executes nothing");
                 self.finish_local_reads(now, drained);
             }
-            _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
+            _ if self.applier.halted().is_some() => self.feed_twin_past_panic(work, checkers),
             Work::Snapshot(ref wanted) => {
-                if checkers.are_on() {
-                    drained.judge(
-                        checkers
-                            .snapshots()
-                            .taken(&self.node, wanted, &self.applier),
-                    );
-                }
-                drained.judge(
-                    self.restored
-                        .as_mut()
-                        .map_or(Ok(()), |copy| copy.restore(&self.applier)),
-                );
-                let frozen = Box::new(self.applier.freeze());
-                let is_checkpoint = snapshot_store
-                    .store()
-                    .is_some_and(|store| frozen.belongs_in(store));
-                let job = if is_checkpoint { Job::Save } else { Job::Take };
-                let wait = snapshot_store.push(job(wanted.clone(), frozen));
-                drained.snapshot_store = drained.snapshot_store.or(wait);
+                self.take_snapshot(wanted, snapshot_store, checkers, drained)
             }
-            mut work => {
-                self.applier.prefetch([&work]);
-                self.slice = self.applier.slice(&work);
-                let handled = self.handle(now, (&mut work, pauses), checkers, drained);
-                if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
-                    self.lose_state(error);
-                    return None;
-                }
-                self.finish_local_reads(now, drained);
-                if handled.is_err() && self.may_halt {
-                    self.restored.iter_mut().for_each(Restored::lose_track);
-                    self.flush(now, drained);
-                    self.overtake_panic(work, checkers);
-                    self.node.handle_halted(self.applier.halt());
-                    return None;
-                }
-                self.is_unflushed = true;
-                if !is_bundled {
-                    self.flush(now, drained);
-                }
-                return (!handled.expect("simulated services do not panic")).then_some(work);
-            }
+            work => return self.run_service(now, work, stride, checkers, drained),
         }
         None
     }
 
-    /// Checks the results of the local reads that the applier has just executed, and tells the
-    /// node.
+    fn take_snapshot(
+        &mut self,
+        wanted: &SnapshotWanted,
+        snapshot_store: &mut SnapshotStore,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) {
+        if checkers.are_on() {
+            drained.judge(
+                checkers
+                    .snapshots()
+                    .taken(&self.node, wanted, &self.applier),
+            );
+        }
+        if let Some(restored) = &mut self.restored {
+            drained.judge(restored.restore(&self.applier));
+        }
+
+        let frozen = Box::new(self.applier.freeze());
+        let is_checkpoint = snapshot_store
+            .store()
+            .is_some_and(|store| frozen.belongs_in(store));
+        let job = if is_checkpoint { Job::Save } else { Job::Take };
+        let wait = snapshot_store.push(job(wanted.clone(), frozen));
+        drained.snapshot_store = drained.snapshot_store.or(wait);
+    }
+
+    /// Executes work that may call the service, and handles storage errors and panics.
+    fn run_service(
+        &mut self,
+        now: Instant,
+        mut work: Work,
+        stride: Stride,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) -> Option<Work> {
+        let is_bundled = is_from_bundle(&work);
+        self.applier.prefetch([&work]);
+        self.slice = self.applier.slice(&work);
+        let handled = self.handle(now, &mut work, stride, checkers, drained);
+
+        if let Some(store) = self.applier.store()
+            && let Err(error) = store.check()
+        {
+            self.lose_state(error);
+            return None;
+        }
+        self.finish_local_reads(now, drained);
+
+        if handled.is_err() && self.may_halt {
+            self.desync_restored();
+            self.flush(now, drained);
+            self.feed_twin_past_panic(work, checkers);
+            self.node.handle_halted(self.applier.halt());
+            return None;
+        }
+
+        self.is_unflushed = true;
+        if !is_bundled {
+            self.flush(now, drained);
+        }
+        let is_complete = handled.expect("simulated services do not panic");
+        if is_complete { None } else { Some(work) }
+    }
+
+    fn desync_restored(&mut self) {
+        if let Some(restored) = &mut self.restored {
+            restored.lose_track();
+        }
+    }
+
     fn finish_local_reads(&mut self, now: Instant, drained: &mut Drained) {
         let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
         for reply in replies {
-            if let Some(twin) = self
-                .twin
-                .as_mut()
-                .filter(|_| self.applier.halted().is_none())
+            if let Some(twin) = &mut self.twin
+                && self.applier.halted().is_none()
             {
                 twin.expect_local(&reply);
             }
@@ -520,15 +534,15 @@ impl Process {
         }
     }
 
-    /// Passes work to the applier, and checks each operation. Returns whether the work is complete.
+    /// Passes work to the applier, checking each operation, and returns whether it's complete.
     ///
-    /// The applier takes a bundle (a request with several operations) whole. The shadow applier
-    /// `restored` takes the operations one by one. So does `twin`, unless the applier has executed
-    /// the whole rest of the bundle at once.
+    /// The applier receives a bundle whole, but the shadows receive its operations one by one,
+    /// except that the twin gets the rest of a bundle whole if the applier executed it in one go.
     fn handle(
         &mut self,
         now: Instant,
-        (work, pauses): (&mut Work, bool),
+        work: &mut Work,
+        stride: Stride,
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> Result<bool, ApplyPanic> {
@@ -541,27 +555,35 @@ impl Process {
             owed_replies,
             ..
         } = self;
+
         let mut misses_deadline = false;
         if let Work::Query(read) = work {
             drained.judge(checkers.read_directly(node, applier.applied(), &read.request));
             misses_deadline = read.leader_time >= Some(applier.apply_report().due);
         }
+
         let sent = RefCell::new(Vec::new());
         let earlier = for_twin.len();
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         let probe = checkers.probe();
-        // Returns false if a table has failed. The node then stops, and sends nothing more.
+
+        // Returns false after a table failure, when the node must stop without sending anything
+        // more.
         let mut check = |applier: &mut Applier, work: Work, effect| {
             let packets = sent.take();
             let calls = (probe.take_calls)(applier);
             if applier.store().is_some_and(|store| store.check().is_err()) {
                 return false;
             }
+
             let digest = applier.take_digest();
-            digest
-                .into_iter()
-                .for_each(|digest| node.handle_digest(now, digest));
-            if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
+            if let Some(digest) = digest {
+                node.handle_digest(now, digest);
+            }
+
+            if let Work::Apply(operation) = &work
+                && checkers.are_on()
+            {
                 drained.judge(checkers.applied(node, operation, effect, applier));
                 checkers.record_state(node, operation, applier);
                 if let Some(calls) = &calls {
@@ -575,93 +597,102 @@ impl Process {
                 drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));
                 drained.judge(owed_replies.sent(&packets));
             }
+
             if (probe.is_damaged)(applier) {
-                // The copies have not met the fault.
-                (*twin, *restored) = (None, None);
+                // The shadows didn't suffer this fault, so they can't be compared any more.
+                *twin = None;
+                *restored = None;
             }
-            drained.judge(
-                restored
-                    .as_mut()
-                    .map_or(Ok(()), |copy| copy.follow(&work, effect, &packets, applier)),
-            );
-            // Workers need not postpone a read for the timer of a partition that it does not use.
+            if let Some(restored) = restored {
+                drained.judge(restored.follow(&work, effect, &packets, applier));
+            }
+            // Workers needn't postpone a read for the timer of a partition that it doesn't use.
+            let may_differ = misses_deadline && effect == Effect::ReadPostponed;
             if let Some(twin) = twin
-                .as_mut()
-                .filter(|_| !(misses_deadline && effect == Effect::ReadPostponed))
+                && !may_differ
             {
                 twin.expect(if is_pull { &[] } else { &packets });
                 for_twin.push((work, digest));
             }
+
             drained.replies.extend(packets);
             true
         };
+
         let handled = if let Work::Apply(committed) = work {
-            let mut goes_on = |applier: &mut Applier, operation: &Committed, effect: Effect| {
-                check(applier, Work::Apply(operation.clone()), effect) && !pauses
+            let mut should_continue = |applier: &mut Applier,
+                                       operation: &Committed,
+                                       effect: Effect| {
+                check(applier, Work::Apply(operation.clone()), effect) && stride == Stride::Bundle
             };
-            applier.apply(committed, send, &mut goes_on)
+            applier.apply(committed, send, &mut should_continue)
         } else {
-            applier
-                .handle(work.clone(), send)
-                .map(|effect| _ = check(applier, work.clone(), effect))
-                .map(|()| true)
+            match applier.handle(work.clone(), send) {
+                Ok(effect) => {
+                    check(applier, work.clone(), effect);
+                    Ok(true)
+                }
+                Err(panic) => Err(panic),
+            }
         };
         if handled == Ok(true) && for_twin.len() > earlier + 1 {
             for_twin.splice(earlier.., [(work.clone(), None)]);
         }
-        // The calls of an operation that has panicked belong to no effect.
+        // Discard the calls of an operation that panicked.
         (probe.take_calls)(applier);
         handled
     }
 
-    /// Gives the twin (the shadow applier with worker threads) the operation on which the service
-    /// has panicked, and later ones. Its workers may answer later requests, which must get the same
-    /// replies when the entry is skipped.
-    fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
-        let (Some(twin), Work::Apply(committed), Some(halt)) =
-            (&mut self.twin, &work, self.applier.halt())
-        else {
+    /// Gives the twin the operations from the panicking one onwards. Its workers may answer the
+    /// later ones, whose replies must not change once the entry is skipped.
+    fn feed_twin_past_panic(&mut self, work: Work, checkers: &mut Checkers) {
+        let Some(twin) = &mut self.twin else { return };
+        let Work::Apply(committed) = &work else {
             return;
         };
-        for operation in committed
-            .split()
-            .filter(|of| (of.index, of.part.position) >= (halt.index, halt.position))
-        {
-            checkers.scheduled(&operation);
-            twin.follow_halted(Work::Apply(operation));
+        let Some(halt) = self.applier.halt() else {
+            return;
+        };
+
+        for operation in committed.split() {
+            if (operation.index, operation.part.position) >= (halt.index, halt.position) {
+                checkers.scheduled(&operation);
+                twin.follow_halted(Work::Apply(operation));
+            }
         }
     }
 
-    /// Lets the twin (the shadow applier with worker threads) finish, and checks its replies to
-    /// operations that follow a panic of the service.
-    fn settle_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
+    /// Lets the twin finish, and checks the replies it sent ahead of a panic.
+    fn drain_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.finish_workers()?;
-        let early = self
-            .twin
-            .as_mut()
-            .map(Twin::take_early_packets)
-            .unwrap_or_default();
-        early
-            .iter()
-            .try_for_each(|packet| checkers.answered(self.node.me().node(), packet))
+        let Some(twin) = &mut self.twin else {
+            return Ok(());
+        };
+        for packet in twin.take_early_packets() {
+            checkers.answered(self.node.me().node(), &packet)?;
+        }
+        Ok(())
     }
 
-    /// Returns the applier to its initial state, because an operator has skipped an entry.
+    /// Resets the applier after an operator has skipped an entry.
     fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
-        self.settle_twin(checkers)?;
+        self.drain_twin(checkers)?;
         self.applier
             .handle(Work::Reset, &mut |_, _| ())
             .expect("a reset executes no entry");
         self.node.handle_halted(self.applier.halt());
-        self.restored.iter_mut().for_each(Restored::lose_track);
+        self.desync_restored();
         checkers.reset(self.node.me().node());
-        self.twin.as_mut().map_or(Ok(()), |twin| {
-            twin.follow(Work::Reset, None)
-                .and(twin.catch_up(&self.applier))
-        })
+
+        let Some(twin) = &mut self.twin else {
+            return Ok(());
+        };
+        let followed = twin.follow(Work::Reset, None);
+        let caught_up = twin.catch_up(&self.applier);
+        followed.and(caught_up)
     }
 
-    /// Replaces the state of the applier by a snapshot from the snapshot store.
+    /// Replaces the applier's state with a stored snapshot.
     fn install(
         &mut self,
         now: Instant,
@@ -669,9 +700,10 @@ impl Process {
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        let finished = self.settle_twin(checkers);
-        self.restored.iter_mut().for_each(Restored::lose_track);
-        let of_storage = |error| match error {
+        let finished = self.drain_twin(checkers);
+        self.desync_restored();
+
+        let to_storage_error = |error| match error {
             RestoreError::Tables(error) => error,
             error => {
                 assert!(
@@ -681,13 +713,16 @@ impl Process {
                 StorageError::Damaged(error.to_string())
             }
         };
-        let restored = match snapshot_store.is_in_store(&info) {
-            true => self.applier.resume(&info).map_err(of_storage),
-            false => snapshot_store.open(&info).and_then(|opened| {
+        let restored = if snapshot_store.is_in_store(&info) {
+            self.applier.resume(&info).map_err(to_storage_error)
+        } else {
+            snapshot_store.open(&info).and_then(|opened| {
                 let mut opened =
                     opened.expect("a snapshot store keeps a snapshot until it is installed");
-                self.applier.restore(&mut opened.state).map_err(of_storage)
-            }),
+                self.applier
+                    .restore(&mut opened.state)
+                    .map_err(to_storage_error)
+            })
         };
         if let Err(error) = restored {
             self.lose_state(error);
@@ -696,11 +731,12 @@ impl Process {
         assert_eq!(
             self.applier.applied(),
             info.index,
-            "the applier continues from the index that the node names"
+            "the applier must resume at the snapshot's index"
         );
-        self.twin
-            .iter_mut()
-            .for_each(|twin| twin.install(&self.applier));
+
+        if let Some(twin) = &mut self.twin {
+            twin.install(&self.applier);
+        }
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node
@@ -708,87 +744,83 @@ impl Process {
         finished.and(installed)
     }
 
-    /// Stops the node, because a disk failure has damaged the service's state. Replies that wait
-    /// are not sent.
+    /// Stops the node after a disk failure damaged the service's state, dropping pending replies.
     fn lose_state(&mut self, error: StorageError) {
-        (
-            self.has_lost_state,
-            self.is_unflushed,
-            self.twin,
-            self.restored,
-        ) = (true, false, None, None);
+        self.has_lost_state = true;
+        self.is_unflushed = false;
+        self.twin = None;
+        self.restored = None;
         self.node.handle_storage_error(error);
     }
 
-    /// Returns whether the applier has executed entries or direct reads of which the node does not
-    /// know yet.
+    /// Whether the node has yet to hear of executed entries or direct reads.
     pub(super) fn owes_report(&self) -> bool {
         self.applier.applied() > self.node.applied() || self.applier.executed_reads().is_some()
     }
 
-    /// Returns whether the node must be told about newly executed entries now, before its next
-    /// input.
+    /// Whether the progress report can't wait for the node's next input.
     pub(super) fn is_report_due(&mut self) -> bool {
-        self.owes_report()
-            && (!self.reports_late
-                || self.node.awaits_applied()
-                || self
-                    .applier
-                    .executed_reads()
-                    .is_some_and(ExecutedReads::is_urgent)
-                || self
-                    .applier
-                    .apply_report()
-                    .is_urgent_after(&self.apply_report))
+        if !self.owes_report() {
+            return false;
+        }
+        !self.reports_late
+            || self.node.awaits_applied()
+            || self
+                .applier
+                .executed_reads()
+                .is_some_and(ExecutedReads::is_urgent)
+            || self
+                .applier
+                .apply_report()
+                .is_urgent_after(&self.apply_report)
     }
 
-    /// Defers the report of newly executed entries, if there are any, until the node's next input.
-    pub(super) fn leave_report(&mut self, now: Instant) {
-        self.report_left = self.owes_report().then_some(now);
+    /// Defers any owed progress report until the node's next input.
+    pub(super) fn defer_report(&mut self, now: Instant) {
+        self.report_deferred_at = if self.owes_report() { Some(now) } else { None };
     }
 
-    /// Gives the node the deferred report of executed entries, unless the applier now has replies
-    /// that are not flushed.
-    pub(super) fn take_left_report(&mut self, now: Instant) {
-        if self.report_left.is_some() && !self.is_unflushed {
+    /// Delivers the deferred report, unless there are unflushed replies.
+    pub(super) fn deliver_deferred_report(&mut self, now: Instant) {
+        if self.report_deferred_at.is_some() && !self.is_unflushed {
             self.report_applied(now);
         }
     }
 
-    /// Tells the node up to which index the applier has executed the log.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);
+
         let first = self.node.consensus().log().first();
-        let at = self.report_left.take().unwrap_or(now);
+        let at = self.report_deferred_at.take().unwrap_or(now);
         self.node.handle_applied_at(now, at, self.applier.applied());
         if let Some(reads) = self.applier.take_executed_reads() {
             self.node.handle_executed_reads(now, at, reads);
         }
-        self.has_evicted |= self.node.consensus().log().first() > first;
+
+        if self.node.consensus().log().first() > first {
+            self.has_evicted = true;
+        }
     }
 
-    /// Lets the twin (the shadow applier with worker threads) finish its work, and compares its
-    /// state with that of the applier.
+    /// Lets the twin catch up, and compares its state with the applier's.
     pub(crate) fn finish_workers(&mut self) -> checkers::Result {
-        self.twin
-            .as_mut()
-            .map_or(Ok(()), |twin| twin.catch_up(&self.applier))
+        match &mut self.twin {
+            Some(twin) => twin.catch_up(&self.applier),
+            None => Ok(()),
+        }
     }
 
-    /// Lets the node check its own invariants, if that is due.
     pub(super) fn check(&mut self) -> checkers::Result {
         self.self_check.run(|| self.node.check())
     }
 
-    /// Adds the counters of the process to `totals`.
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
         tally::add_node(totals, &self.node, &self.applier, self.twin.as_ref());
     }
 }
 
-/// Returns whether this work comes from a bundle (a request with several operations), so that its
-/// reply may share a packet with others.
+/// Replies to bundled work may share a packet.
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,

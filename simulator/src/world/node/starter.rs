@@ -1,7 +1,5 @@
-//! The process of a node before it runs: the real [start](hovercraft_admin::start) on a simulated
-//! host.
-//!
-//! All that it sends and receives are datagrams, which meet all faults of the network.
+//! Runs the real [startup code](hovercraft_admin::start) on a simulated host, exposed to all
+//! network faults.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,113 +24,100 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Usual maximum duration of a write to storage during a node's startup, on the accelerated clock
-/// of that startup.
-const SOON: Duration = Duration::from_millis(5);
-/// Maximum duration of a slow write during a node's startup, and the fraction of writes that are
-/// slow.
-const SLOW: (Duration, f64) = (Duration::from_millis(500), 0.05);
-/// Maximum number of datagrams that wait in the sockets of a node during its startup.
+/// Upper bound for a normal write, on the accelerated startup clock.
+const WRITE_TIME_MAX: Duration = Duration::from_millis(5);
+const SLOW_WRITE_TIME_MAX: Duration = Duration::from_millis(500);
+const SLOW_WRITE_PROBABILITY: f64 = 0.05;
+/// Socket capacity during startup, in datagrams.
 const SOCKET_MAX: usize = 64;
 
-/// The options with which an operator starts a node, and the faults of that start.
+/// Options and faults for starting a node.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Launch {
-    /// Whether the node starts with the option `--join`. A spare host, which is no initial member,
-    /// always has it.
+    /// Whether to pass `--join`. Implied on spare hosts.
     pub join: bool,
-    /// Whether the node stays a learner if the group adds it.
+    /// Whether the node stays a learner once admitted.
     pub learner: bool,
-    /// Whether the node's configuration lists only the first members, and not all hosts.
+    /// Whether its configuration lists only the initial members, rather than all hosts.
     pub knows_first_only: bool,
-    /// Whether writes to storage during the startup take no time.
+    /// Whether startup writes are instantaneous.
     pub is_prompt: bool,
-    /// Maximum of the random time before the process begins.
+    /// Upper bound on the random delay before the process starts.
     pub delay_max: Duration,
-    /// Factor by which the clock of the startup runs faster than the world's, at least 1. The real
-    /// time limits of a startup are longer than most simulated runs.
+    /// Clock acceleration during startup, at least 1. Needed because the real timeouts are longer
+    /// than most runs.
     pub speed: u32,
-    /// Probability that the process dies, before each write and after the last one.
+    /// Probability of a crash before each write and after the last.
     pub crashes: f64,
 }
 
 impl Default for Launch {
     fn default() -> Self {
-        let delay_max = Duration::ZERO;
         Self {
             join: false,
             learner: false,
             knows_first_only: false,
             is_prompt: false,
-            delay_max,
+            delay_max: Duration::ZERO,
             speed: 10,
             crashes: 0.0,
         }
     }
 }
 
-/// The death of a process during its start.
 #[derive(Debug, thiserror::Error)]
-#[error("the process has died during its start")]
+#[error("the process crashed during startup")]
 struct Crashed;
 
-/// The result of a start.
 pub(super) type Decision = Result<Startup, Refusal>;
 
-/// An instruction of [`Starter::poll`] to the world.
+/// What [`Starter::poll`] asks of the world.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Send a datagram from a socket of the node. With `None`, send it from the client socket with
-    /// which the starting process queries the members.
+    /// Send from a node socket, or (`None`) from the client socket that queries the members.
     Send(Option<Socket>, Address, Bytes),
-    /// Apply this write to the node's storage.
     Write(Write),
-    /// There is nothing to do now. If a time is given, the world must schedule another poll for
-    /// that time.
+    /// Idle. If a time is given, schedule another poll for then.
     Wait(Option<Instant>),
     End(Decision),
 }
 
-/// A process that has not decided yet under which identity it runs.
+/// A process that is still determining its identity.
 pub(crate) struct Starter {
     launch: Launch,
-    /// The other nodes that the starting node's configuration lists.
+    /// The other nodes in its configuration.
     known: Vec<NodeId>,
     link: Link,
     start: Pin<Box<dyn Future<Output = Decision>>>,
-    /// Whether the delay of the launch has passed, so that the sockets are open.
+    /// Whether the launch delay has passed, so that the sockets are open.
     has_begun: bool,
-    /// Time at which the endpoint needs its next timeout.
+    /// The endpoint's next timeout.
     timeout: Instant,
-    /// Time of the next scheduled event.
+    /// When the next poll is scheduled.
     wakes_at: Instant,
 }
 
-/// The simulated environment of a node's startup code: its sockets and storage, and the client with
-/// which it queries the members.
+/// The environment that the startup code runs in.
 #[derive(Clone)]
 struct Link(Rc<RefCell<Shared>>);
 
-/// The state that the node's startup code shares with its [`Starter`]. All times are those of the
-/// world.
+/// State shared between the startup code and its [`Starter`], in world time.
 struct Shared {
     launch: Launch,
     rng: SmallRng,
     now: Instant,
-    /// Time until which the startup code sleeps, unless a request completes or a datagram arrives.
+    /// When the startup code wakes, unless a completion or datagram comes first.
     until: Instant,
     addresses: Addresses,
     endpoint: Endpoint,
     completions: Vec<Completion>,
-    /// Datagrams in the sockets of the node.
     received: VecDeque<(Socket, Address, Bytes)>,
-    /// Datagrams and writes that the world has yet to carry out.
+    /// Actions that the world has yet to perform.
     actions: VecDeque<Action>,
 }
 
 impl Starter {
-    /// Creates the starting process of a node. `found` is what earlier processes have left in its
-    /// storage. `hosts` are the present addresses of all hosts.
+    /// `found` is what earlier processes left in storage, and `hosts` holds all current addresses.
     pub(super) fn new(
         now: Instant,
         launch: Launch,
@@ -143,37 +128,32 @@ impl Starter {
     ) -> Self {
         let retransmit_initial = Duration::from_millis(5);
         let client = ClientConfig {
+            sessions: false,
             retransmit_initial,
             retransmit_min: retransmit_initial,
             ..ClientConfig::default()
         };
+
         let all = (1..).map(NodeId).zip(hosts.iter().map(|at| at.requests));
         let nodes = all.filter(|(id, _)| {
             *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id))
         });
         let known = nodes.clone().map(|(id, _)| id).collect();
-        // With the highest epoch, the endpoint does not search for the members itself.
-        let group = Receivers::Unicast(Vec::new());
         let contacts = Contacts {
             group_id: config.group,
+            // The highest epoch keeps the endpoint from looking for the members itself.
             epoch: u64::MAX,
             nodes: nodes.collect(),
-            group,
+            group: Receivers::Unicast(Vec::new()),
             group_stays: false,
         };
+
         let link = Link(Rc::new(RefCell::new(Shared {
             launch,
             now,
             until: now + launch.delay_max.mul_f64(rng.random()),
             addresses: hosts[usize::from(config.node.0 - 1)],
-            endpoint: Endpoint::new(
-                ClientConfig {
-                    sessions: false,
-                    ..client
-                },
-                contacts,
-                rng.random(),
-            ),
+            endpoint: Endpoint::new(client, contacts, rng.random()),
             rng,
             completions: Vec::new(),
             received: VecDeque::new(),
@@ -182,7 +162,8 @@ impl Starter {
         let mut host = link.clone();
         let start = Box::pin(async move {
             let startup = Start::new(&config, &mut host).run(found).await?;
-            host.survive().map(|()| startup).map_err(Refusal::Host)
+            host.survive().map_err(Refusal::Host)?;
+            Ok(startup)
         });
         Self {
             launch,
@@ -195,17 +176,15 @@ impl Starter {
         }
     }
 
-    /// Returns the options of the process.
     pub(super) fn launch(&self) -> Launch {
         self.launch
     }
 
-    /// Tells the process the present addresses of its host.
     pub(super) fn set_addresses(&mut self, addresses: Addresses) {
         self.link.0.borrow_mut().addresses = addresses;
     }
 
-    /// Tells the process the present `requests` addresses of the hosts, as a name server does.
+    /// Updates the hosts' request addresses, like a name server.
     pub(crate) fn set_seeds(&mut self, hosts: &[Address]) {
         let seeds = self
             .known
@@ -215,8 +194,7 @@ impl Starter {
         self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
-    /// Hands the starting process a datagram for a socket of the node. With `None`, it is for the
-    /// client with which the process queries the members.
+    /// `socket` is `None` for the client socket.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -235,11 +213,12 @@ impl Starter {
         }
     }
 
-    /// Returns the next action. Call it until that is [`Action::Wait`] or [`Action::End`].
+    /// Call this until it returns [`Action::Wait`] or [`Action::End`].
     pub(super) fn poll(&mut self, now: Instant) -> Action {
         loop {
             let mut shared = self.link.0.borrow_mut();
             shared.now = now;
+
             if now >= mem::replace(&mut self.timeout, Instant::FAR_FUTURE) {
                 shared.endpoint.handle_timeout(now);
             }
@@ -261,22 +240,24 @@ impl Starter {
                     EndpointOutput::Timeout(at, _) => break at,
                 }
             };
+
             if let Some(action) = shared.actions.pop_front() {
                 return action;
             }
             if now < shared.until {
                 let at = shared.until.min(self.timeout);
-                let needs_event = at < self.wakes_at || self.wakes_at <= now;
-                self.wakes_at = if needs_event { at } else { self.wakes_at };
-                return Action::Wait(needs_event.then_some(at));
+                if now < self.wakes_at && self.wakes_at <= at {
+                    // A poll is already scheduled early enough.
+                    return Action::Wait(None);
+                }
+                self.wakes_at = at;
+                return Action::Wait(Some(at));
             }
+
             drop(shared);
             self.has_begun = true;
-            if let Poll::Ready(decision) = self
-                .start
-                .as_mut()
-                .poll(&mut Context::from_waker(Waker::noop()))
-            {
+            let mut cx = Context::from_waker(Waker::noop());
+            if let Poll::Ready(decision) = self.start.as_mut().poll(&mut cx) {
                 return Action::End(decision);
             }
         }
@@ -284,8 +265,7 @@ impl Starter {
 }
 
 impl Link {
-    /// Waits for `duration` on the accelerated clock of the startup, or until `is_done` returns
-    /// true.
+    /// Waits for `duration` on the accelerated clock, or until `is_done`.
     fn wait(&self, duration: Duration, is_done: fn(&Shared) -> bool) -> impl Future<Output = ()> {
         let shared = self.0.borrow();
         let until = shared.now + duration / shared.launch.speed + Duration::from_nanos(1);
@@ -300,7 +280,7 @@ impl Link {
         })
     }
 
-    /// Waits until the world has carried out all actions.
+    /// Waits until the world has performed all actions.
     fn flush(&self) -> impl Future<Output = ()> {
         poll_fn(|_| {
             let mut shared = self.0.borrow_mut();
@@ -313,7 +293,7 @@ impl Link {
         })
     }
 
-    /// Draws whether the process dies now.
+    /// Crashes at random.
     fn survive(&self) -> Result<(), BoxError> {
         let shared = &mut *self.0.borrow_mut();
         if shared.rng.random_bool(shared.launch.crashes) {
@@ -370,12 +350,12 @@ impl start::Host for Link {
         Box::pin(async move {
             let duration = {
                 let rng = &mut self.0.borrow_mut().rng;
-                if rng.random_bool(SLOW.1) {
-                    SLOW.0
+                let max = if rng.random_bool(SLOW_WRITE_PROBABILITY) {
+                    SLOW_WRITE_TIME_MAX
                 } else {
-                    SOON
-                }
-                .mul_f64(rng.random())
+                    WRITE_TIME_MAX
+                };
+                max.mul_f64(rng.random())
             };
             self.wait(duration, |shared| shared.launch.is_prompt).await;
             self.survive()?;

@@ -1,24 +1,19 @@
-//! The traces that the processes of a node leave on its machine, beside the journal and the
-//! snapshots. The next start finds them.
+//! What a node leaves on disk for its next start, besides the WAL and snapshots.
 
 use hovercraft_admin::start::{Found, Write};
 use hovercraft_core::config::StaleStore;
 use hovercraft_core::storage::{Data, Identity};
 use hovercraft_core::{Incarnation, Node};
 
-/// What a node's processes leave for the next start: the member identity in its store, and a marker
-/// that declares the store outdated or damaged.
 #[derive(Debug, Default)]
 pub(super) struct Traces {
     store: Option<Identity>,
-    /// Marker that the store is stale (has returned to an earlier state) or damaged: the
-    /// incarnation that it concerns, and the evidence for a stale store.
+    /// Marks an incarnation's store as damaged, or as stale if there is evidence.
     mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
 impl Traces {
-    /// Returns the identity and the marker that the next start finds. If a fault has broken the
-    /// store, `broken` is what the start finds instead of the identity.
+    /// What the next start finds. `broken` replaces the identity if a fault has broken the store.
     pub(super) fn found(&self, broken: Option<Data>) -> Found {
         Found {
             data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)),
@@ -26,12 +21,10 @@ impl Traces {
         }
     }
 
-    /// Returns the identity in the store.
     pub(super) fn identity(&self) -> Option<&Identity> {
         self.store.as_ref()
     }
 
-    /// Applies a write that a node makes during its startup.
     pub(super) fn write(&mut self, write: Write) {
         match write {
             Write::Mark(incarnation) => self.mark = Some((incarnation, None)),
@@ -41,8 +34,7 @@ impl Traces {
         }
     }
 
-    /// Sets or removes the marker of a stale store (one that has returned to an earlier state), as
-    /// the process of `node` would have before it ended.
+    /// Updates the stale-store marker as `node`'s process would have before exiting.
     pub(super) fn follow(&mut self, node: &Node) {
         self.mark = node
             .stale_store()

@@ -1,38 +1,39 @@
-//! The time for which clients get no replies after the exit of a leader.
+//! Measures how long clients go without replies after a leader exits.
 
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
 use r2p2::Instant;
 
-/// Failovers: periods without replies after the exit of a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Failovers {
-    /// Time at which a leader's process ended, and the highest commit index of any node at that
-    /// time.
-    since: Option<(Instant, LogIndex)>,
+    current: Option<Failover>,
     ended: Vec<Duration>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Failover {
+    since: Instant,
+    /// The highest commit index of any node when the leader exited.
+    commit: LogIndex,
+}
+
 impl Failovers {
-    /// Returns the durations of the failovers that have ended.
     pub(super) fn durations(&self) -> &[Duration] {
         &self.ended
     }
 
-    /// Records the exit of a leader. `commit` is the highest commit index of any node. A failover
-    /// that is in progress continues.
+    /// Starts a failover, unless one is in progress.
     pub(crate) fn leader_ended(&mut self, now: Instant, commit: LogIndex) {
-        self.since.get_or_insert((now, commit));
+        self.current.get_or_insert(Failover { since: now, commit });
     }
 
-    /// Records that a client has the reply to the entry `index`. That ends the failover if the
-    /// entry was committed after the leader's exit.
+    /// Ends the failover if the answered entry was committed after the leader's exit.
     pub(crate) fn answered(&mut self, now: Instant, index: Option<LogIndex>) {
-        if let Some((since, commit)) = self.since
+        if let Some(Failover { since, commit }) = self.current
             && index.is_some_and(|index| index > commit)
         {
-            self.since = None;
+            self.current = None;
             self.ended.push(now.since(since));
         }
     }

@@ -1,4 +1,4 @@
-//! What a run leaves behind: its events, its first violation, and its statistics.
+//! A run's events, first violation and statistics.
 
 pub(super) mod failovers;
 pub(super) mod observer;

@@ -1,5 +1,4 @@
-//! The record of a run: its faults, its recent events and its first violation. These help to find
-//! the cause of a failure, and never influence the run.
+//! Diagnostics for a run, which never influence it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,24 +11,24 @@ use crate::event::{Event, EventKind};
 use crate::recording::Recording;
 use crate::world::config::WorldConfig;
 
-/// Numbers of injected faults.
+/// Counts of injected faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Faults {
     /// Datagrams lost at random.
     pub lost: u64,
-    /// Datagrams lost because of a rule, a partition, a NAT or a changed address.
+    /// Datagrams dropped by a rule, partition, NAT or address change.
     pub cut: u64,
-    /// Datagrams that the network duplicated.
+    /// Datagrams duplicated.
     pub duplicated: u64,
     /// Datagrams with a flipped bit.
     pub corrupted: u64,
-    /// Datagrams dropped at a full queue or socket.
+    /// Datagrams dropped by a full queue or socket.
     pub overflowed: u64,
-    /// Clocks that jumped ahead.
+    /// Forward clock jumps.
     pub clock_jumps: u64,
-    /// Clocks that were set back, and therefore stood still.
+    /// Clocks set back.
     pub clock_stalls: u64,
-    /// Times that all clocks jumped ahead together.
+    /// Jumps of all clocks together.
     pub leaps: u64,
     /// Nodes killed.
     pub kills: u64,
@@ -37,29 +36,27 @@ pub struct Faults {
     pub pauses: u64,
     /// Nodes restarted from their disks.
     pub restarts: u64,
-
-    /// Nodes admitted to the group and started.
+    /// Nodes admitted and started.
     pub admissions: u64,
-    /// Connections that broke while both processes lived.
+    /// Connections broken between live processes.
     pub breaks: u64,
-    /// Disks that became full or broke.
+    /// Disks filled or broken.
     pub disks: u64,
-    /// Nodes whose stored data was replaced by an earlier copy.
+    /// Disks rolled back.
     pub rollbacks: u64,
-    /// Datagrams passed in from another simulated cluster that uses the same multicast addresses.
+    /// Datagrams from a neighbouring cluster on the same multicast groups.
     pub of_neighbour: u64,
-    /// Hosts that got another address.
+    /// Address changes.
     pub moves: u64,
-    /// Encrypted datagrams that an attacker has replayed.
+    /// Sealed datagrams replayed by an attacker.
     pub replayed: u64,
 }
 
-/// Maximum number of recent events that are kept.
 const RECENT_MAX: usize = 64;
 
-/// Keeps the record of a run.
+/// Tracks a run's faults, recent events and first violation.
 pub struct Observer {
-    /// Whether a violation is stored and ends the run. If false, a violation panics.
+    /// See [`WorldConfig::collect`].
     collects: bool,
     violation: Option<Violation>,
     faults: Faults,
@@ -78,19 +75,16 @@ impl Observer {
             recent: VecDeque::new(),
             recording: config
                 .recording
-                .map(|wanted| Box::new(Recording::new(wanted, config.hosts(), config.clients))),
+                .map(|limits| Box::new(Recording::new(limits, config.hosts(), config.clients))),
         }
     }
 
-    /// Returns the first violated invariant, if [`WorldConfig::collect`] is set.
+    /// The first violation, if [`WorldConfig::collect`] is set.
     pub fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
-    /// Records the result of a checker. The first violation ends the run.
-    ///
-    /// # Panics
-    /// At a violation, unless [`WorldConfig::collect`] is set.
+    /// Keeps the first violation, or panics unless [`WorldConfig::collect`] is set.
     #[inline]
     pub(crate) fn judge(&mut self, now: Instant, found: checkers::Result) {
         let Err(violation) = found else { return };
@@ -101,18 +95,16 @@ impl Observer {
         }
     }
 
-    /// Returns the number of faults injected so far.
+    /// The faults injected so far.
     pub fn faults(&self) -> Faults {
         self.faults
     }
 
-    /// Returns the numbers of faults, so that the caller can count one.
     pub(crate) fn faults_mut(&mut self) -> &mut Faults {
         &mut self.faults
     }
 
-    /// Returns the duration of every failover: the time from the exit of a leader until a client
-    /// had the reply to an operation that was committed afterwards.
+    /// The time from each leader exit until a client got a reply to a newly committed operation.
     pub fn failovers(&self) -> &[Duration] {
         self.failovers.durations()
     }
@@ -121,17 +113,15 @@ impl Observer {
         &mut self.failovers
     }
 
-    /// Returns the most recent events, oldest first.
+    /// The most recent events, oldest first.
     pub fn recent(&self) -> impl Iterator<Item = &Event> {
         self.recent.iter()
     }
 
-    /// Returns the recording, if the run is recorded.
     pub(crate) fn recording(&mut self) -> Option<&mut Recording> {
         self.recording.as_deref_mut()
     }
 
-    /// Ends the recording at `now`, and returns it.
     pub(crate) fn take_recording(&mut self, now: Instant) -> Option<Recording> {
         let mut recording = self.recording.take()?;
         recording.end = now;
@@ -142,21 +132,23 @@ impl Observer {
         self.record_with(now, what, String::new);
     }
 
-    /// Records an event together with details for the recording.
     pub(crate) fn record_with(
         &mut self,
         now: Instant,
         what: EventKind,
         detail: impl FnOnce() -> String,
     ) {
-        // Later events cannot have caused the violation.
+        // Later events can't have caused the violation.
         if self.violation.is_some() {
             return;
         }
+
         let event = Event { at: now, what };
         if let Some(recording) = &mut self.recording {
             recording.happened(event, detail);
         }
+
+        // Merge the pairs of a partition into one event.
         if let EventKind::Blocked { .. } = what
             && let Some(Event {
                 at,
@@ -167,6 +159,7 @@ impl Observer {
             *more += 1;
             return;
         }
+
         if self.recent.len() == RECENT_MAX {
             self.recent.pop_front();
         }
@@ -196,6 +189,7 @@ mod tests {
             observer.judge(NOW, Err(Violation::TimeDecreases { index }));
         }
         observer.record(NOW, EventKind::Healed);
+
         assert_eq!(
             observer.violation(),
             Some(&Violation::TimeDecreases { index: 1 })
@@ -218,17 +212,17 @@ mod tests {
     #[test]
     fn recent_events_are_bounded_and_a_partition_counts_as_one() {
         let mut observer = observer(true);
-        (0..RECENT_MAX).for_each(|_| observer.record(NOW, EventKind::Healed));
-        (1..=3).for_each(|id| {
-            observer.record(
-                NOW,
-                EventKind::Blocked {
-                    from: Party::Node(id),
-                    to: Party::Gateway,
-                    more: 0,
-                },
-            )
-        });
+        for _ in 0..RECENT_MAX {
+            observer.record(NOW, EventKind::Healed);
+        }
+        for id in 1..=3 {
+            let blocked = EventKind::Blocked {
+                from: Party::Node(id),
+                to: Party::Gateway,
+                more: 0,
+            };
+            observer.record(NOW, blocked);
+        }
         assert_eq!(observer.recent().count(), RECENT_MAX);
         assert!(matches!(
             observer.recent().last(),

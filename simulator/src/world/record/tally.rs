@@ -1,4 +1,4 @@
-//! Counter totals of all cores in a world, including those that have ended.
+//! Counter totals across all cores, including those that have exited.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,6 @@ use crate::twin::Twin;
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
 
-/// Names of the counters for the actions of simulated operators.
 const OPERATOR_COUNTERS: [&str; 7] = [
     "operator_commands",
     "nodes_stopped_by_recipes",
@@ -24,7 +23,6 @@ const OPERATOR_COUNTERS: [&str; 7] = [
     "key_steps",
 ];
 
-/// Names of the counters of the archiver and of replays.
 const ARCHIVE_COUNTERS: [&str; 5] = [
     "archive_bases",
     "archive_gaps",
@@ -33,7 +31,6 @@ const ARCHIVE_COUNTERS: [&str; 5] = [
     "archive_hashes_matched",
 ];
 
-/// Names of the counters for events during the startup of nodes.
 const START_COUNTERS: [&str; 6] = [
     "launches_crashed",
     "starts_with_stale_store",
@@ -43,7 +40,7 @@ const START_COUNTERS: [&str; 6] = [
     "restarts_for_damage",
 ];
 
-/// Names of the counters of rare faults, and of the situations that they cause.
+/// Rare faults and their consequences.
 const RARE_COUNTERS: [&str; 12] = [
     "late_commands",
     "volumes_returned",
@@ -59,18 +56,16 @@ const RARE_COUNTERS: [&str; 12] = [
     "leaders_with_much_shorter_log",
 ];
 
-/// Names of the counters of upgrades.
 const PROGRAM_COUNTERS: [&str; 2] = ["programs_replaced", "programs_refused"];
 
-/// The world's own counters, such as that of replaced programs, plus the summed counters of the
-/// nodes and aggregators that have ended.
+/// The world's own counters, plus the totals of nodes and aggregators that have exited.
 #[derive(Debug)]
 pub struct Tally {
     totals: CounterTotals,
 }
 
 impl Tally {
-    /// Creates a tally in which the world's own counters are 0, so that every report names them.
+    /// Starts the world's counters at 0, so that every report lists them.
     pub(crate) fn new() -> Self {
         let names = [
             &OPERATOR_COUNTERS[..],
@@ -85,12 +80,12 @@ impl Tally {
         }
     }
 
-    /// Adds one to one of the world's own counters.
+    /// Increments a counter.
     pub fn count(&mut self, name: &'static str) {
         *self.totals.entry(name).or_default() += 1;
     }
 
-    /// Returns how often [`count`](Self::count) was called with `name`.
+    /// A counter's value.
     pub fn counted(&self, name: &str) -> u64 {
         self.totals.get(name).copied().unwrap_or(0)
     }
@@ -99,13 +94,13 @@ impl Tally {
         &self.totals
     }
 
-    /// Returns the totals, so that a process that ends can add its counters.
     pub(crate) fn totals_mut(&mut self) -> &mut CounterTotals {
         &mut self.totals
     }
 }
 
-/// Adds the most useful counters of a client, with names that start with `client_`.
+// The functions below pick only the most useful counters of each component.
+
 pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
     for (name, count) in [
         ("client_timeouts", counters.timeouts),
@@ -131,8 +126,6 @@ pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) 
     }
 }
 
-/// Adds the counters of an aggregator that show how it was used. The aggregator has more counters
-/// for a closer look.
 pub(crate) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     for (name, count) in [
         ("aggregator_acks_counted", counters.acks_counted),
@@ -154,8 +147,6 @@ pub(crate) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     }
 }
 
-/// Adds a packet protector's counts of opened packets, refused packets and answered challenges,
-/// with names that start with `protector_`.
 pub(crate) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
     for (name, count) in [
         ("protector_opened", counters.packets_opened),
@@ -178,7 +169,6 @@ pub(crate) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCoun
     }
 }
 
-/// Adds the counters of a node, and the most useful ones of its applier and session table.
 pub(crate) fn add_node(
     totals: &mut CounterTotals,
     node: &Node,
@@ -221,6 +211,7 @@ pub(crate) fn add_node(
         ("messages_dropped", applier.messages_dropped),
         ("messages_too_long", applier.messages_too_long),
     ];
+
     for (name, count) in node.counters().iter().chain(more) {
         *totals.entry(name).or_default() += count;
     }

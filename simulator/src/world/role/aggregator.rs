@@ -1,4 +1,4 @@
-//! The process of an aggregator.
+//! Drives an aggregator.
 
 use hovercraft_multicast::aggregator::Aggregator;
 use hovercraft_multicast::{Output, Role as _, To};
@@ -18,7 +18,7 @@ use crate::world::fabric::seals::Thread;
 use crate::world::record::tally;
 use crate::world::time::clock::Clock;
 
-/// A handle that starts, kills or pauses the aggregator on one host.
+/// Starts, kills or pauses an aggregator.
 pub struct AggregatorMut<'a> {
     number: u16,
     host: &'a mut RoleHost<Aggregator>,
@@ -41,21 +41,18 @@ impl<'a> AggregatorMut<'a> {
         }
     }
 
-    /// Starts the aggregator if it does not run. The new process has no state.
+    /// Starts a fresh process, unless one is running.
     pub fn start(&mut self) {
         if self.host.core().is_some() {
             return;
         }
 
         let config = &self.cx.config;
-        let mut rng = stream(
-            config.seed,
-            "aggregator",
-            u64::from(self.number) << 32 | self.host.starts(),
-        );
+        let number = u64::from(self.number) << 32 | self.host.starts();
+        let mut rng = stream(config.seed, "aggregator", number);
         let core = Aggregator::new(config.aggregator(rng.random()));
-        self.host
-            .start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
+        let clock = Clock::start(self.cx.now(), config.clocks, &mut rng);
+        self.host.start(core, clock);
 
         self.cx.checkers[0].aggregator_started(self.number);
         self.fabric
@@ -63,7 +60,7 @@ impl<'a> AggregatorMut<'a> {
         self.cx.record(EventKind::Aggregator(self.number, "starts"));
     }
 
-    /// Kills the aggregator: its state is lost.
+    /// Kills the process, losing its state.
     pub fn kill(&mut self) {
         let Some(core) = self.host.kill() else { return };
         tally::add_aggregator(self.cx.tally.totals_mut(), core.totals());
@@ -71,7 +68,7 @@ impl<'a> AggregatorMut<'a> {
             .record(EventKind::Aggregator(self.number, "is killed"));
     }
 
-    /// Pauses the aggregator. A limited number of datagrams waits for it.
+    /// Pauses the process, queueing a limited number of datagrams.
     pub fn pause(&mut self) {
         if self.host.pause() {
             self.cx.observer.faults_mut().pauses += 1;
@@ -80,18 +77,19 @@ impl<'a> AggregatorMut<'a> {
         }
     }
 
-    /// Resumes a paused aggregator, which then processes the waiting datagrams.
+    /// Resumes the process and delivers the queued datagrams.
     pub fn resume(&mut self) {
         let Some(waiting) = self.host.resume() else {
             return;
         };
         self.cx
             .record(EventKind::Aggregator(self.number, "resumes"));
-        waiting.into_iter().for_each(|datagram| self.read(datagram));
+        for datagram in waiting {
+            self.read(datagram);
+        }
         self.wake();
     }
 
-    /// Handles a datagram that reaches the host.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
         if let Some(datagram) = self.host.receive(datagram) {
             self.read(datagram);
@@ -99,7 +97,6 @@ impl<'a> AggregatorMut<'a> {
         }
     }
 
-    /// Handles the aggregator's timeout.
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
         let Some(core) = self.host.active() else {
@@ -109,7 +106,7 @@ impl<'a> AggregatorMut<'a> {
         self.drive();
     }
 
-    /// Hands a datagram to the core. Its outputs are executed later, by [`drive`](Self::drive).
+    /// Leaves the core's outputs for [`drive`](Self::drive).
     fn read(&mut self, datagram: Datagram) {
         let Some(Datagram { from, packet, .. }) =
             self.fabric.open(datagram, self.cx.date(), self.cx)
@@ -125,14 +122,13 @@ impl<'a> AggregatorMut<'a> {
             self.cx
                 .judge(imposter.deceive_aggregator(local, self.number, core, from, &packet));
         }
-        // Addresses outside the world are no members, so their messages acknowledge nothing.
+        // External addresses aren't members, so their messages acknowledge nothing.
         if self.cx.party(from) != Party::Raw {
             self.cx.checkers[0].aggregator_received(self.number, &packet);
         }
         core.handle_packet(local, from, &packet);
     }
 
-    /// Executes all outputs of the core, and schedules its next timeout.
     fn drive(&mut self) {
         let me = Party::Aggregator(self.number);
         let from = (me, aggregator_address());
@@ -162,7 +158,7 @@ impl<'a> AggregatorMut<'a> {
             }
         };
 
-        // The state of an aggregator is small enough for a check at each step.
+        // An aggregator's state is small enough to check at every step.
         self.cx.judge(self_check::judge(me, || core.check()));
         self.fabric
             .flush(me, Thread::Network, self.cx.date(), self.cx);

@@ -1,4 +1,4 @@
-//! The gateway or the router, to which clients send instead of the nodes.
+//! The gateway or router in front of the nodes.
 
 use bytes::Bytes;
 use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
@@ -16,14 +16,14 @@ use crate::checkers::self_check::SelfCheck;
 use crate::flight::Party;
 use crate::world::config::WorldConfig;
 
-/// The core of the gateway or of the router, with the checkers of its behaviour.
+/// A gateway's or router's core, with its checkers.
 #[derive(Debug)]
 pub(crate) enum Forwarder {
     Gateway(Box<Gateway>, Admission, SelfCheck),
     Router(Box<Router>, Routing, SelfCheck),
 }
 
-/// A packet that a [`Forwarder`] has handled, for the check of its reaction.
+/// A packet that a [`Forwarder`] has handled, kept for checking its reaction.
 pub(super) struct Handled {
     from: Address,
     is_from_node: bool,
@@ -35,8 +35,7 @@ pub(super) struct Handled {
 }
 
 impl Forwarder {
-    /// Creates the router or the gateway of a world, if it has one. A gateway begins with `nodes`,
-    /// and must learn of later ones from them.
+    /// A gateway starts out knowing `nodes`, and must learn of others from them.
     pub(super) fn new(world: &WorldConfig, nodes: &[Address], rng: &mut SmallRng) -> Option<Self> {
         if let Some(config) = world.router.clone() {
             let permitted = Some((1..=world.hosts()).map(request_address).collect());
@@ -44,13 +43,11 @@ impl Forwarder {
                 permitted,
                 ..config
             };
-            let records = Routing::new(&config);
-            return Some(Self::Router(
-                Box::new(Router::new(config, rng.random())),
-                records,
-                SelfCheck::new(Party::Gateway),
-            ));
+            let routing = Routing::new(&config);
+            let core = Box::new(Router::new(config, rng.random()));
+            return Some(Self::Router(core, routing, SelfCheck::new(Party::Gateway)));
         }
+
         let config = GatewayConfig {
             receivers: if world.unicast {
                 nodes.iter().copied().collect()
@@ -60,10 +57,11 @@ impl Forwarder {
             nodes: nodes.iter().copied().collect(),
             ..world.gateway.clone()?
         };
-        let records = Admission::new(&config);
+        let admission = Admission::new(&config);
+        let core = Box::new(Gateway::new(config, rng.random()));
         Some(Self::Gateway(
-            Box::new(Gateway::new(config, rng.random())),
-            records,
+            core,
+            admission,
             SelfCheck::new(Party::Gateway),
         ))
     }
@@ -89,9 +87,8 @@ impl Forwarder {
         is_from_node: bool,
         packet: Bytes,
     ) -> Handled {
-        let (in_flight, limit) = self
-            .gateway()
-            .map_or((0, 0), |core| (core.in_flight(), core.limit()));
+        let in_flight = self.gateway().map_or(0, Gateway::in_flight);
+        let limit = self.gateway().map_or(0, Gateway::limit);
         match self {
             Self::Gateway(core, ..) => core.handle_packet(now, from, &packet),
             Self::Router(core, ..) => core.handle_packet(now, from, &packet),
@@ -119,56 +116,46 @@ impl Forwarder {
         }
     }
 
-    /// Checks the packets `said` that the core has sent in reaction to the packet `handled`, or to
-    /// a timeout if that is `None`. A gateway may use the higher of its limits before and after the
-    /// packet.
+    /// Checks what the core `sent` in response to `handled`, or to a timeout if that is `None`.
     pub(super) fn check(
         &mut self,
         now: Instant,
         handled: Option<Handled>,
-        said: &[(To, Bytes)],
+        sent: &[(To, Bytes)],
     ) -> checkers::Result {
-        match (self, handled) {
-            (
-                Self::Gateway(core, records, self_check),
-                Some(Handled {
+        match self {
+            Self::Gateway(core, admission, self_check) => {
+                let Some(Handled {
                     from,
                     is_from_node,
                     packet,
                     in_flight,
                     limit,
-                }),
-            ) => {
-                let said: Vec<Bytes> = said.iter().map(|(_, packet)| packet.clone()).collect();
+                }) = handled
+                else {
+                    return Ok(());
+                };
+
+                let sent: Vec<Bytes> = sent.iter().map(|(_, packet)| packet.clone()).collect();
                 Admission::needed_to_refuse(
                     in_flight,
                     Admission::limit_for(&packet, limit),
-                    &said,
+                    &sent,
                 )?;
-                records.check(
-                    now,
-                    core.limit().max(limit),
-                    from,
-                    is_from_node,
-                    &packet,
-                    &said,
-                )?;
-                records.check_credits(now, from, &packet, core, in_flight)?;
+                // The gateway may apply its limit from either before or after the packet.
+                let limit = core.limit().max(limit);
+                admission.check(now, limit, from, is_from_node, &packet, &sent)?;
+                admission.check_credits(now, from, &packet, core, in_flight)?;
                 self_check.run(|| core.check())
             }
-            (Self::Gateway(..), None) => Ok(()),
-            (Self::Router(core, records, self_check), handled) => {
-                if let Some(Handled {
-                    from,
-                    is_from_node: true,
-                    packet,
-                    ..
-                }) = handled
+            Self::Router(core, routing, self_check) => {
+                if let Some(handled) = handled
+                    && handled.is_from_node
                 {
-                    records.receive_feedback(now, from, &packet);
+                    routing.receive_feedback(now, handled.from, &handled.packet);
                 }
-                records.check(now, core, said)?;
-                records.check_workers(now, core)?;
+                routing.check(now, core, sent)?;
+                routing.check_workers(now, core)?;
                 self_check.run(|| core.check())
             }
         }

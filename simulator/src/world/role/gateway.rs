@@ -1,4 +1,4 @@
-//! The process of the gateway, or of the router that takes its place.
+//! Drives the gateway or router.
 
 use bytes::Bytes;
 use hovercraft_multicast::Output;
@@ -19,7 +19,7 @@ use crate::world::fabric::seals::Thread;
 use crate::world::node::hosts::Nodes;
 use crate::world::time::clock::Clock;
 
-/// A handle that starts, kills or pauses the gateway or router.
+/// Starts, kills or pauses the gateway or router.
 pub struct GatewayMut<'a> {
     host: &'a mut RoleHost<Forwarder>,
     nodes: &'a Nodes,
@@ -42,39 +42,40 @@ impl<'a> GatewayMut<'a> {
         }
     }
 
-    /// Starts the configured gateway or router if it does not run. The new process has no state.
+    /// Starts a fresh process, if one is configured and none is running.
     pub fn start(&mut self) {
         if self.host.core().is_some() {
             return;
         }
 
         let config = &self.cx.config;
-        // The first nodes are known from the beginning, and other ones when they have run.
-        let known = self
+        // The initial nodes are always known, and others once they have run.
+        let nodes: Vec<Address> = self
             .nodes
             .iter()
-            .filter(|host| host.id() <= config.nodes || host.member().is_some());
-        let nodes: Vec<Address> = known.map(|host| host.addresses().requests).collect();
+            .filter(|host| host.id() <= config.nodes || host.member().is_some())
+            .map(|host| host.addresses().requests)
+            .collect();
         let mut rng = stream(config.seed, "gateway", self.host.starts());
         let Some(core) = Forwarder::new(config, &nodes, &mut rng) else {
             return;
         };
-        self.host
-            .start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
+        let clock = Clock::start(self.cx.now(), config.clocks, &mut rng);
+        self.host.start(core, clock);
 
         self.fabric
             .start_protectors(Party::Gateway, None, self.cx.date());
         self.cx.record(EventKind::Gateway("starts"));
     }
 
-    /// Kills the gateway or router: its state is lost.
+    /// Kills the process, losing its state.
     pub fn kill(&mut self) {
         if self.host.kill().is_some() {
             self.cx.record(EventKind::Gateway("is killed"));
         }
     }
 
-    /// Pauses the gateway or router. A limited number of datagrams waits for it.
+    /// Pauses the process, queueing a limited number of datagrams.
     pub fn pause(&mut self) {
         if self.host.pause() {
             self.cx.observer.faults_mut().pauses += 1;
@@ -82,24 +83,24 @@ impl<'a> GatewayMut<'a> {
         }
     }
 
-    /// Resumes the gateway or router, which then processes the waiting datagrams.
+    /// Resumes the process and delivers the queued datagrams.
     pub fn resume(&mut self) {
         let Some(waiting) = self.host.resume() else {
             return;
         };
         self.cx.record(EventKind::Gateway("resumes"));
-        waiting.into_iter().for_each(|datagram| self.read(datagram));
+        for datagram in waiting {
+            self.read(datagram);
+        }
         self.wake();
     }
 
-    /// Handles a datagram that reaches the host.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
         if let Some(datagram) = self.host.receive(datagram) {
             self.read(datagram);
         }
     }
 
-    /// Handles the timeout of the gateway or router.
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
         let Some(core) = self.host.active() else {
@@ -109,7 +110,6 @@ impl<'a> GatewayMut<'a> {
         self.drive(None);
     }
 
-    /// Hands a datagram to the core, and executes its outputs.
     fn read(&mut self, datagram: Datagram) {
         let Some(Datagram { from, packet, .. }) =
             self.fabric.open(datagram, self.cx.date(), self.cx)
@@ -121,12 +121,12 @@ impl<'a> GatewayMut<'a> {
         let Some(core) = self.host.active() else {
             return;
         };
+
         let handled = core.handle_packet(local, from, is_from_node, packet);
         self.drive(Some(handled));
     }
 
-    /// Executes and checks the core's reaction to the packet `handled`, or to a timeout if that is
-    /// `None`. Schedules the next timeout.
+    /// Sends and checks the core's response to `handled`, or to a timeout if that is `None`.
     fn drive(&mut self, handled: Option<Handled>) {
         let me = Party::Gateway;
         let local = self.host.timer().local(self.cx.now());
@@ -137,14 +137,14 @@ impl<'a> GatewayMut<'a> {
             .exchanges
             .routed(core.router().map_or(0, Router::waiting));
 
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         let timeout = loop {
             match core.poll_output(local) {
                 Output::Send { to, packet } => {
-                    to.addresses()
-                        .iter()
-                        .for_each(|to| forward(*to, packet.clone(), self.fabric, self.cx));
-                    said.push((to, packet));
+                    for &address in to.addresses() {
+                        forward(address, packet.clone(), self.fabric, self.cx);
+                    }
+                    sent.push((to, packet));
                 }
                 Output::SendAs { from, to, packet } => {
                     self.fabric
@@ -154,14 +154,13 @@ impl<'a> GatewayMut<'a> {
             }
         };
 
-        self.cx.judge(core.check(local, handled, &said));
+        self.cx.judge(core.check(local, handled, &sent));
         self.fabric
             .flush(me, Thread::Network, self.cx.date(), self.cx);
         self.cx.set_alarm(me, self.host.timer_mut(), timeout);
     }
 }
 
-/// Sends a packet from the address of the gateway or router.
 fn forward(to: Address, packet: Bytes, fabric: &mut Fabric, cx: &mut Context) {
     let from = (Party::Gateway, gateway_address());
     if to == GROUP {
@@ -169,17 +168,12 @@ fn forward(to: Address, packet: Bytes, fabric: &mut Fabric, cx: &mut Context) {
         return;
     }
 
-    // A gateway sends to all nodes, a router to one.
-    let to_all = matches!(cx.party(to), Party::Node(_)) && cx.config.router.is_none();
-    fabric.transmit(
-        from,
-        to,
-        if to_all && cx.config.unicast {
-            Via::Group
-        } else {
-            Via::Unicast
-        },
-        packet,
-        cx,
-    );
+    // A gateway fans out to all nodes, whereas a router picks one.
+    let is_fan_out = matches!(cx.party(to), Party::Node(_)) && cx.config.router.is_none();
+    let via = if is_fan_out && cx.config.unicast {
+        Via::Group
+    } else {
+        Via::Unicast
+    };
+    fabric.transmit(from, to, via, packet, cx);
 }

@@ -1,4 +1,4 @@
-//! The host of a network role: an aggregator, the gateway or the router.
+//! The host of an aggregator, gateway or router.
 
 use std::collections::VecDeque;
 
@@ -6,22 +6,20 @@ use crate::world::datagram::Datagram;
 use crate::world::time::clock::Clock;
 use crate::world::time::timer::Timer;
 
-/// Maximum number of datagrams that wait for a paused process.
+/// Queue limit while paused, in datagrams.
 const WAITING_MAX: usize = 256;
 
-/// The simulated machine of an aggregator, gateway or router, whose sans-IO state machine has the
-/// type `C`. No state outlasts its process.
+/// A machine running the core `C`. No state survives a restart.
 #[derive(Debug)]
 pub(crate) struct RoleHost<C> {
     core: Option<C>,
-    /// The datagrams that wait for the process. `None` unless it is paused.
+    /// `Some` while paused.
     waiting: Option<VecDeque<Datagram>>,
     timer: Timer,
     starts: u64,
 }
 
 impl<C> RoleHost<C> {
-    /// Creates a host on which nothing runs.
     pub(crate) fn new() -> Self {
         Self {
             core: None,
@@ -31,17 +29,18 @@ impl<C> RoleHost<C> {
         }
     }
 
-    /// Returns the core, if a process runs.
     pub(crate) fn core(&self) -> Option<&C> {
         self.core.as_ref()
     }
 
-    /// Returns the core, if a process runs and is not paused.
+    /// The core, unless stopped or paused.
     pub(super) fn active(&mut self) -> Option<&mut C> {
-        self.core.as_mut().filter(|_| self.waiting.is_none())
+        if self.waiting.is_some() {
+            return None;
+        }
+        self.core.as_mut()
     }
 
-    /// Returns the number of processes started here so far.
     pub(super) fn starts(&self) -> u64 {
         self.starts
     }
@@ -60,7 +59,6 @@ impl<C> RoleHost<C> {
         self.starts += 1;
     }
 
-    /// Ends the process, and returns its core.
     pub(super) fn kill(&mut self) -> Option<C> {
         let core = self.core.take()?;
         self.waiting = None;
@@ -68,24 +66,24 @@ impl<C> RoleHost<C> {
         Some(core)
     }
 
-    /// Pauses the process. Returns `false` if none runs, or if it is paused already.
+    /// Returns `false` if stopped or already paused.
     pub(super) fn pause(&mut self) -> bool {
-        let is_active = self.active().is_some();
-        if is_active {
-            self.waiting = Some(VecDeque::new());
+        if self.active().is_none() {
+            return false;
         }
-        is_active
+        self.waiting = Some(VecDeque::new());
+        true
     }
 
-    /// Resumes a paused process, and returns the datagrams that have waited for it.
     pub(super) fn resume(&mut self) -> Option<VecDeque<Datagram>> {
         self.waiting.take()
     }
 
-    /// Returns the datagram if the process handles it now. Otherwise the datagram waits or is lost.
+    /// Returns the datagram if it can be handled now, and otherwise queues or drops it.
     pub(super) fn receive(&mut self, datagram: Datagram) -> Option<Datagram> {
+        self.core.as_ref()?;
         let Some(waiting) = &mut self.waiting else {
-            return self.core.is_some().then_some(datagram);
+            return Some(datagram);
         };
         if waiting.len() < WAITING_MAX {
             waiting.push_back(datagram);
@@ -110,6 +108,7 @@ mod tests {
         let receive = |host: &mut RoleHost<()>| host.receive(datagram()).is_some();
         let mut host = RoleHost::new();
         assert!(!receive(&mut host) && !host.pause());
+
         host.start((), Clock::default());
         assert!(receive(&mut host) && host.pause() && !host.pause());
         assert!((0..=WAITING_MAX).all(|_| !receive(&mut host)));
@@ -117,6 +116,7 @@ mod tests {
             host.resume().map(|waiting| waiting.len()),
             Some(WAITING_MAX)
         );
+
         assert!(host.pause() && !receive(&mut host) && host.kill().is_some());
         host.start((), Clock::default());
         assert!(host.resume().is_none() && receive(&mut host));

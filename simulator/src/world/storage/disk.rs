@@ -1,7 +1,7 @@
-//! The disk thread of a durable node. It runs the real store, and only adds simulated latency.
+//! A durable node's disk thread: the real store plus simulated latency.
 //!
-//! One group of batches is in progress at a time. All its file operations happen at the end of its
-//! sync. If the process dies earlier, only a prefix of them happens.
+//! One group commit is in flight at a time, and its file operations all happen when its sync
+//! completes. If the process dies earlier, only a prefix of them happens.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use rand::rngs::SmallRng;
 use crate::checkers::durable::Acknowledged;
 use crate::network::Latency;
 
-/// Speed of the disks.
+/// Disk speed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskConfig {
     /// Minimum duration of a sync.
     pub latency: Duration,
-    /// Maximum random addition to the duration of a sync.
+    /// Maximum random time added to a sync.
     pub jitter: Duration,
 }
 
@@ -33,35 +33,32 @@ impl Default for DiskConfig {
 }
 
 impl DiskConfig {
-    /// Draws the duration of a sync.
-    pub(super) fn draw_duration(self, rng: &mut SmallRng) -> Duration {
-        Latency::jittered(self.latency, self.jitter).draw(rng)
+    pub(super) fn sample_duration(self, rng: &mut SmallRng) -> Duration {
+        Latency::jittered(self.latency, self.jitter).sample(rng)
     }
 }
 
-/// The disk thread of one process. See the [module](self).
 #[derive(Debug)]
 pub(super) struct DiskThread {
     store: DiskStorage,
     journal: DiskJournal,
-    /// The batches of the sync that is in progress.
+    /// The batches being synced.
     group: Vec<Persist>,
-    /// Batches that wait for the current sync to end.
+    /// Batches waiting for the next sync.
     queue: Vec<Persist>,
     rest: Rest,
 }
 
-/// When the disk thread next calls `Storage::rest`, which does the store's idle work.
+/// When to let the store do its idle work with `Storage::rest`.
 #[derive(Clone, Copy, Debug)]
 enum Rest {
     Never,
-    /// A sync has just ended. The next `rest_if_idle` sets the time of the idle work.
+    /// A sync just completed, and the next `rest_if_idle` will set the time.
     Soon,
     At(Instant),
 }
 
 impl DiskThread {
-    /// Takes over a loaded store.
     pub(super) fn new(store: DiskStorage) -> Self {
         let journal = store.journal();
         Self {
@@ -82,23 +79,23 @@ impl DiskThread {
         self.rest = Rest::Never;
     }
 
-    /// Begins one sync for all waiting batches, unless a sync is in progress. Returns whether it
-    /// has begun one.
+    /// Returns whether a sync of the queued batches was started.
     pub(super) fn begin_sync(&mut self) -> bool {
-        let begins = self.group.is_empty() && !self.queue.is_empty();
-        if begins {
-            std::mem::swap(&mut self.group, &mut self.queue);
+        if !self.group.is_empty() || self.queue.is_empty() {
+            return false;
         }
-        begins
+        std::mem::swap(&mut self.group, &mut self.queue);
+        true
     }
 
-    /// Performs the writes of the current sync, if there is one, and records its batches in
-    /// `acknowledged` as written. The caller reports them as durable.
+    /// Performs the current sync's writes and records them as written. The caller reports them as
+    /// durable.
     pub(super) fn end_sync(&mut self, acknowledged: &mut Acknowledged) -> Result<(), StorageError> {
         let group = std::mem::take(&mut self.group);
         if group.is_empty() {
             return Ok(());
         }
+
         let written = commit(&mut self.store, &group).and_then(|()| self.store.mark_safe());
         acknowledged.written(group);
         if written.is_ok() && self.queue.is_empty() {
@@ -107,14 +104,14 @@ impl DiskThread {
         written
     }
 
-    /// Lets the store do its idle work if no batch has arrived for `REST_AFTER`. Returns whether it
-    /// did.
+    /// Does the idle work after `REST_AFTER` without a batch, and returns whether it did.
     pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<bool, StorageError> {
         match self.rest {
             Rest::Soon => self.rest = Rest::At(now + REST_AFTER),
             Rest::At(due) if due <= now => {
                 self.rest = Rest::Never;
-                return self.store.rest().map(|()| true);
+                self.store.rest()?;
+                return Ok(true);
             }
             Rest::At(_) | Rest::Never => {}
         }

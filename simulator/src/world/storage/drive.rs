@@ -1,15 +1,13 @@
-//! The drive of a durable node: a simulated file system with the node's real files, and the record
-//! of what they must contain.
+//! A durable node's real files on a simulated file system, with a record of what they must contain.
 //!
-//! A mistake in the order of writes and syncs loses data only if the power fails at the wrong
-//! moment. So a drive does not wait for that. Now and then it *audits* the files: it cuts the power
-//! of a copy, and loads that copy.
+//! Misordered writes and syncs only lose data if the power fails at just the wrong moment. Rather
+//! than wait for that, a drive periodically *audits* its files by cutting the power on a copy and
+//! loading it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::engine::{ReadFault, table_files};
 use bytes::Bytes;
 use hovercraft_core::file_system::{Access, Kind};
 use hovercraft_core::log::LogRecord;
@@ -33,46 +31,41 @@ use rand::{Rng, SeedableRng};
 
 use super::small_disk::{SMALL_DISK, SmallDisk, Squeeze};
 use crate::checkers::durable::Acknowledged;
+use crate::engine::{ReadFault, table_files};
 use crate::event::DiskFault;
 
-/// The data directory of every node.
 const DATA: &str = "/data";
-/// Exclusive upper bound on the number of changes after which a start crashes. A first start makes
-/// about as many.
+/// Roughly how many file changes a first start makes. Injected crashes come before this.
 const START_CHANGES_MAX: u32 = 24;
-/// Exclusive upper bound on the file changes made by a group commit that begins a new journal
-/// segment.
+/// Exclusive bound on the file changes in a group commit that opens a new WAL segment.
 const GROUP_CHANGES_MAX: u32 = 12;
-/// Exclusive upper bound on the number of changes after which a restore crashes.
+/// Injected crashes of a restore come before this many file changes.
 const RESTORE_CHANGES_MAX: u32 = 30;
-/// Budget for audits (simulated power losses on a copy of the disk), in bytes of files for each
-/// sync. An audit reads all files, so larger files are audited less often.
+/// Audit budget in bytes per sync. An audit reads every file, so large drives are audited less
+/// often.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
-/// Length in bytes of the trailer of a snapshot file: the snapshot's identity and a checksum.
+/// A snapshot file's trailer: its identity and a checksum.
 const TRAILER_LEN: u64 = SnapshotInfo::LEN as u64 + 8;
-/// Offsets in a snapshot file that belong to its first chunk, however small that is.
+/// File offsets that lie in a snapshot's first chunk, however small it is.
 const FIRST_CHUNK: std::ops::Range<u64> = 40..48;
 
-/// Number of random outcomes of a fault that a drive tries, to find one with the wanted effect.
+/// How often to retry a random fault until it has the intended effect.
 const ATTEMPTS: u32 = 4;
 
-/// How durable nodes keep their files.
+/// Storage settings for durable nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StorageConfig {
-    /// Size at which a segment of the journal is full, in bytes.
+    /// WAL segment size.
     pub segment_bytes: u64,
-    /// Whether the durability is `sync`. Otherwise it is `os`, and the end of a process loses
-    /// nothing; but see
+    /// Durability `sync` rather than `os`. With `os`, a process exit loses nothing, but see
     /// [`Volume::copy_after_power_loss`](crate::world::Volume::copy_after_power_loss).
     pub syncs: bool,
-    /// Whether a full disk still takes writes to the existing pages of a file.
+    /// Whether a full disk still allows overwriting existing pages.
     pub overwrites_in_place: bool,
-    /// Whether a start may crash between any two of its file operations. The node then starts again
-    /// at once.
+    /// Whether a start may crash between file operations, to be retried immediately.
     pub start_crashes: bool,
-    /// Whether a disk has only the minimum size that the documentation requires. Otherwise it
-    /// reports no size to its node.
+    /// Whether disks have just the documented minimum size. Otherwise they report no size.
     pub is_small: bool,
 }
 
@@ -88,36 +81,36 @@ impl Default for StorageConfig {
     }
 }
 
-/// A copy of a node's data ([`Volume::copy`](crate::world::Volume::copy)).
+/// A copy of a node's data, from [`Volume::copy`](crate::world::Volume::copy).
 #[derive(Clone, Debug)]
 pub struct DataCopy {
     disk: SimulatedDisk,
     acknowledged: Acknowledged,
-    /// Whether the copied journal may have lost records before its end.
+    /// Whether the WAL may have lost records before its end.
     is_damaged: bool,
-    /// Whether the store cannot be loaded.
+    /// Whether the store fails to load.
     is_broken: bool,
 }
 
-/// The files that a process has opened, and their contents.
+/// A process's open files.
 pub(super) struct Mounted {
     pub(super) store: DiskStorage,
     pub(super) snapshot_store: FileSnapshotStore,
     pub(super) tables: Arc<Store>,
-    /// What the store has loaded from the journal. It does not include a snapshot.
+    /// Loaded from the WAL only, without a snapshot.
     pub(super) stored: Stored,
 }
 
-/// The result of `cluster restore` on one machine.
+/// The outcome of `cluster restore` on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Restoration {
-    /// The restore is complete: a node would start from the directory, with this identity.
+    /// A node would start from the directory with this identity.
     Complete(Identity),
-    /// The command has died, and a node would not find its data.
+    /// The command crashed, leaving no data that a node would use.
     Incomplete,
-    /// The command has refused a directory with data.
+    /// The directory already had data.
     Refused,
-    /// The command has failed or left unsafe data, as the text describes. That is a bug.
+    /// The command failed or left unsafe data, which is a bug.
     Broken(String),
 }
 
@@ -125,28 +118,25 @@ pub enum Restoration {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NextStart {
     Unchanged,
-    /// One to three random bits flip in the files.
+    /// Flip one to three random bits.
     Damaged,
-    /// Bits flip in the journal batches that hold the term and the vote.
+    /// Flip bits in the WAL batches holding the term and vote.
     DamagedVote,
-    /// All damage is undone, and the lost records are stored again.
+    /// Undo all damage and rewrite the lost records.
     Whole,
 }
 
-/// Damage after which a store no longer knows its term and vote.
+/// Damage that costs a store its term and vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreDamage {
-    /// The files of all segments are gone.
+    /// All WAL segments are gone.
     Journal,
-    /// The store's registers (the files in its manifest directory) are gone, so the node's identity
-    /// is lost too.
+    /// The manifest's registers are gone, and the node's identity with them.
     Registers,
-    /// All files are gone, and only the directories are left.
+    /// Only empty directories are left.
     Files,
 }
 
-/// The simulated disk of a durable node, with a record of what its files must contain. See the
-/// [module](self).
 #[derive(Debug)]
 pub(super) struct Drive {
     disk: SimulatedDisk,
@@ -155,28 +145,25 @@ pub(super) struct Drive {
     acknowledged: Acknowledged,
     fault: Option<DiskFault>,
     read_fault: ReadFault,
-    /// The files in which bits were flipped since the process has started.
+    /// Files with bit flips since the process started.
     damaged: Vec<PathBuf>,
-    /// The snapshots that a power loss may have torn, because durability `os` syncs none.
+    /// Snapshots that a power loss may have torn, since durability `os` doesn't sync them.
     torn: Vec<String>,
-    /// Whether the data has ever been damaged: by a flipped bit, by an injected read failure, or by
-    /// putting back a damaged copy.
+    /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
-    /// Whether the store has lost its term and vote, for example by a [`StoreDamage`].
+    /// Whether the store has lost its term and vote.
     is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
-    /// Random generator for the details of audits (simulated crashes on a copy of the disk).
     audits: SmallRng,
-    /// Random generator for the details of damaged votes, and of power losses without syncs.
+    /// Randomness for damaged votes and unsynced power losses.
     losses: SmallRng,
-    /// Number of syncs until the next audit.
+    /// Syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
 }
 
 impl Drive {
-    /// Creates an empty drive.
     pub(super) fn new(config: StorageConfig, owner: (GroupId, NodeId), seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         Self {
@@ -207,7 +194,7 @@ impl Drive {
         self.acknowledged.stored()
     }
 
-    /// Indexes of the records that a start has found damaged, and that are not stored again.
+    /// Records found damaged at a start and not yet rewritten.
     pub(super) fn lost(&self) -> &BTreeSet<LogIndex> {
         self.acknowledged.lost()
     }
@@ -224,7 +211,7 @@ impl Drive {
         &mut self.acknowledged
     }
 
-    /// Returns a copy of the files, without flipped bits.
+    /// Copies the files without their bit flips.
     pub(super) fn copy(&self) -> DataCopy {
         DataCopy {
             disk: self.copy_of_disk(0),
@@ -234,18 +221,17 @@ impl Drive {
         }
     }
 
-    /// Lets the system write all files to the disk.
+    /// Flushes the page cache.
     pub(super) fn write_back(&mut self) {
         self.disk.write_back();
         self.acknowledged.written_back();
     }
 
-    /// Returns a copy of the files after a power loss that destroys changes since the last
-    /// [write-back](Self::write_back). The copy lacks the batch `known`, or cannot be loaded.
-    /// `None` if no such outcome is found.
+    /// Tries to produce a copy in which a power loss since the last [write-back](Self::write_back)
+    /// has destroyed batch `known`, or made the store unloadable.
     pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
         let acknowledged = self.acknowledged.take_on_disk()?;
-        let (disk, is_broken) = (0..=ATTEMPTS).find_map(|attempt| {
+        for attempt in 0..=ATTEMPTS {
             let seed = self.losses.random();
             let disk = self.copy_of_disk(seed);
             disk.lose_power(if attempt < ATTEMPTS {
@@ -253,66 +239,70 @@ impl Drive {
             } else {
                 Loss::Everything
             });
-            let number = self.inspect(&disk).ok().map(|(stored, _)| stored.number);
-            number
-                .is_none_or(|number| number < known)
-                .then_some((disk, number.is_none()))
-        })?;
-        Some(DataCopy {
-            disk,
-            acknowledged,
-            is_damaged: true,
-            is_broken,
-        })
+
+            let is_broken = match self.inspect(&disk) {
+                Ok((stored, _)) if stored.number >= known => continue,
+                Ok(_) => false,
+                Err(_) => true,
+            };
+            return Some(DataCopy {
+                disk,
+                acknowledged,
+                is_damaged: true,
+                is_broken,
+            });
+        }
+        None
     }
 
-    /// Returns a copy of the files in which flipped bits have destroyed the store's term and vote.
-    /// `None` if no attempt achieves that.
+    /// Tries to produce a copy in which bit flips have destroyed the term and vote.
     pub(super) fn copy_with_lost_vote(&mut self, journal: &DiskJournal) -> Option<DataCopy> {
         let places = journal.locate_vote(self.stored().hard_state);
-        (0..ATTEMPTS).find_map(|_| {
+        for _ in 0..ATTEMPTS {
             let copy = DataCopy {
                 is_damaged: true,
                 is_broken: true,
                 ..self.copy()
             };
             flip_vote(&copy.disk, &places, &mut self.losses);
-            places
-                .iter()
-                .for_each(|(path, _)| copy.disk.keep_flips(path));
-            self.inspect(&copy.disk).is_err().then_some(copy)
-        })
+            for (path, _) in &places {
+                copy.disk.keep_flips(path);
+            }
+            if self.inspect(&copy.disk).is_err() {
+                return Some(copy);
+            }
+        }
+        None
     }
 
-    /// Replaces the files by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         self.acknowledged = copy.acknowledged;
         self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
+
         if copy.is_damaged && !self.config.syncs {
-            self.torn.extend(
-                self.disk
-                    .files()
-                    .list(&Path::new(DATA).join(SNAPSHOTS))
-                    .unwrap_or_default(),
-            );
+            let snapshots = self.disk.files().list(&Path::new(DATA).join(SNAPSHOTS));
+            self.torn.extend(snapshots.unwrap_or_default());
         }
         self.set_fault(self.fault);
     }
 
-    /// Runs `change`, which may bring files back without a write of the node.
+    /// Runs `change`, which may resurrect files behind the node's back.
     ///
-    /// A real file system reuses the blocks of a file only when its removal is durable. So a file
-    /// that returns always has its space, which it takes from the other process.
+    /// A real file system reuses a file's blocks only once its removal is durable, so a resurrected
+    /// file always has space. We take that space from the competing process.
     fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
-        let before = self.config.is_small.then(|| self.used());
-        change(self);
-        if let Some(before) = before {
-            let used = self.used();
-            self.small.give_back(used.saturating_sub(before));
-            self.resize(None, used);
+        if !self.config.is_small {
+            change(self);
+            return;
         }
+
+        let before = self.used();
+        change(self);
+        let used = self.used();
+        self.small.give_back(used.saturating_sub(before));
+        self.resize(None, used);
     }
 
     fn copy_of_disk(&self, seed: u64) -> SimulatedDisk {
@@ -321,14 +311,12 @@ impl Drive {
         copy
     }
 
-    /// Total length in bytes of the files that have a name.
+    /// Total bytes in files that are still linked.
     fn used(&self) -> u64 {
         self.disk.sizes(|_| true).iter().sum()
     }
 
-    // Faults.
-
-    /// Sets or repairs a fault. Returns the previous fault.
+    /// Returns the previous fault.
     pub(super) fn set_fault(&mut self, fault: Option<DiskFault>) -> Option<DiskFault> {
         self.disk.set_fault(fault.map(|fault| match fault {
             DiskFault::Full if self.config.overwrites_in_place => Fault::Full,
@@ -338,7 +326,7 @@ impl Drive {
         std::mem::replace(&mut self.fault, fault)
     }
 
-    /// Simulates another program that takes up space on a small disk, until the time `until`.
+    /// Lets a competing process take space on a small disk until `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         let used = self.used();
         self.small.squeeze(squeeze, until, used);
@@ -354,10 +342,8 @@ impl Drive {
         self.resize(None, self.used());
     }
 
-    /// Applies the present capacity of a small disk to its file system, and returns the free space.
-    ///
-    /// The store also asks the file system between two measurements, so this must follow every
-    /// change.
+    /// Applies a small disk's current capacity to its file system. Call this after every change,
+    /// because the store also queries the file system between measurements.
     fn resize(&mut self, node: Option<&Node>, used: u64) -> DiskSpace {
         let usable = self.small.usable(node, used);
         if self.config.is_small {
@@ -369,11 +355,10 @@ impl Drive {
         }
     }
 
-    /// Recomputes the size and free space of a small disk if that is due, and returns them. `state`
-    /// is the length of the longest snapshot or table file on any disk so far, and is updated.
+    /// Measures a small disk if that is due, and raises `state` to the size of its largest snapshot
+    /// or table file.
     ///
-    /// # Errors
-    /// A message that the files of the `node` alone have taken the disk below its floor.
+    /// Fails if the node's own files have pushed the disk below its floor.
     pub(super) fn measure(
         &mut self,
         now: Instant,
@@ -383,6 +368,7 @@ impl Drive {
         if !self.config.is_small || !self.small.is_due(now) {
             return Ok(None);
         }
+
         let has_state = |name: &str| {
             [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"]
                 .iter()
@@ -394,18 +380,19 @@ impl Drive {
             .into_iter()
             .fold(*state, u64::max);
         self.small.set_state(*state);
+
         let used = self.used();
         let space = self.resize(node, used);
         if space.available < space.floor() && !self.is_squeezed() {
             return Err(format!(
-                "its files have {used} bytes, and leave {}",
+                "its files use {used} bytes, leaving {}",
                 space.available
             ));
         }
         Ok(Some(space))
     }
 
-    /// Runs `work` while the disk has no free space. The journal is not affected.
+    /// Runs `work` on a full disk, without affecting the WAL.
     pub(super) fn while_full<T>(&mut self, work: impl FnOnce() -> T) -> T {
         self.disk.run_background();
         if self.fault.is_none() {
@@ -416,13 +403,13 @@ impl Drive {
         result
     }
 
-    /// Lets the process die after fewer than `changes_max` further changes.
+    /// Arranges a crash within the next `changes_max` file changes.
     pub(super) fn crash_within(&mut self, changes_max: u32) {
         self.disk
             .set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
     }
 
-    /// Ends the process. With durability `sync`, the machine also loses power in half of the cases.
+    /// With durability `sync`, the power also fails half the time.
     pub(super) fn end_process(&mut self) {
         if self.rng.random() {
             self.lose_power()
@@ -431,20 +418,21 @@ impl Drive {
         }
     }
 
-    /// Ends the process. With durability `sync`, also loses changes that are not synced.
+    /// With durability `os`, this only ends the process.
     pub(super) fn lose_power(&mut self) {
-        self.change_files(|drive| match drive.config.syncs {
-            true => drive.disk.lose_power(if drive.rng.random_ratio(1, 4) {
-                Loss::Everything
+        self.change_files(|drive| {
+            if !drive.config.syncs {
+                drive.disk.end_process();
+            } else if drive.rng.random_ratio(1, 4) {
+                drive.disk.lose_power(Loss::Everything);
             } else {
-                Loss::Random
-            }),
-            false => drive.disk.end_process(),
+                drive.disk.lose_power(Loss::Random);
+            }
         });
     }
 
-    /// Flips a bit within the range `offsets` of a file. `choice` selects the bit; 0 is in the
-    /// middle. Returns whether a bit was flipped.
+    /// Flips the bit in `offsets` selected by `choice`, where 0 is the middle. Returns whether it
+    /// did.
     pub(super) fn flip(
         &mut self,
         path: PathBuf,
@@ -452,17 +440,17 @@ impl Drive {
         choice: u64,
     ) -> bool {
         let len = offsets.end - offsets.start;
-        let is_flipped = self.disk.flip(
-            &path,
-            offsets.start + (choice % len + len / 2) % len,
-            1 << (choice >> 61),
-        );
-        self.damaged.extend(is_flipped.then_some(path));
-        self.was_damaged |= is_flipped;
-        is_flipped
+        let at = offsets.start + (choice % len + len / 2) % len;
+        if !self.disk.flip(&path, at, 1 << (choice >> 61)) {
+            return false;
+        }
+
+        self.damaged.push(path);
+        self.was_damaged = true;
+        true
     }
 
-    /// Flips a bit in the file of the snapshot that the node is receiving, if there is one.
+    /// Flips a bit in the snapshot being received, if any.
     pub(super) fn flip_received(&mut self) {
         let choice = self.rng.random();
         self.flip(
@@ -472,14 +460,13 @@ impl Drive {
         );
     }
 
-    /// Lets the next lookup in the file of the tables fail.
+    /// Fails the next table lookup.
     pub(super) fn fail_next_lookup(&mut self) {
         self.read_fault.set(true);
         self.was_damaged = true;
     }
 
-    /// Undoes all flipped bits, and puts back the table file that the node has set aside as
-    /// damaged.
+    /// Undoes all bit flips, and restores any table file that the node set aside as damaged.
     fn undo_damage(&self) {
         self.disk.undo_flips(None);
         let files = self.disk.files();
@@ -494,55 +481,30 @@ impl Drive {
         }
     }
 
-    /// Whether a file with a flipped bit has been neither replaced nor removed.
+    /// Whether a file with a bit flip is still in place.
     pub(super) fn is_damaged(&self) -> bool {
         let has_flips = || self.damaged.iter().any(|path| self.disk.has_flips(path));
-        // The job that removes a segment may wait for a sync, which an idle node never makes.
+        // A segment's removal may be waiting for a sync that an idle node will never issue.
         if has_flips() {
             self.disk.run_background();
         }
         has_flips()
     }
 
-    /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a
-    /// snapshot.
+    /// Flips a bit in an entry's batch, favouring recent ones, or in a random file.
     fn rot(&mut self) {
-        let files = self.disk.files();
         let log = &self.stored().log;
         let base = log.base().0;
         let last = log.last();
-        let index = last
-            - self
-                .rng
-                .random_range(0..=last - base)
-                .min(self.rng.random_range(0..12));
+        let age = self.rng.random_range(0..=last - base);
+        let index = last - age.min(self.rng.random_range(0..12));
+
         let place = if self.rng.random() {
             self.inspect(&self.disk)
                 .ok()
                 .and_then(|(_, journal)| journal.locate(index))
         } else {
-            let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
-            let names = files.list(&directory).unwrap_or_default().into_iter();
-            let name = names
-                .filter(|name| {
-                    let is_state =
-                        name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
-                    is_state || name.starts_with("segment") || *name == "bookmark"
-                })
-                .choose(&mut self.rng);
-            name.map(|name| directory.join(name)).and_then(|path| {
-                let len = files
-                    .open(&path, Access::Read)
-                    .and_then(|file| file.size())
-                    .ok()
-                    .filter(|len| *len > 0)?;
-                if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) && self.rng.random_ratio(1, 3)
-                {
-                    return Some((path, len.saturating_sub(TRAILER_LEN)..len));
-                }
-                // Most of a segment may be unused.
-                Some((path, 0..len.min(64 << self.rng.random_range(0..12))))
-            })
+            self.pick_file_range()
         };
         if let Some((path, offsets)) = place {
             let choice = self.rng.random();
@@ -550,7 +512,34 @@ impl Drive {
         }
     }
 
-    /// Flips bits in the journal batches that hold the term and the vote.
+    /// Picks part of a segment, snapshot, table file or bookmark.
+    fn pick_file_range(&mut self) -> Option<(PathBuf, std::ops::Range<u64>)> {
+        let files = self.disk.files();
+        let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
+        let name = files
+            .list(&directory)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|name| {
+                let is_state = name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
+                is_state || name.starts_with("segment") || *name == "bookmark"
+            })
+            .choose(&mut self.rng)?;
+
+        let path = directory.join(name);
+        let len = files.open(&path, Access::Read).ok()?.size().ok()?;
+        if len == 0 {
+            return None;
+        }
+
+        if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) && self.rng.random_ratio(1, 3) {
+            return Some((path, len.saturating_sub(TRAILER_LEN)..len));
+        }
+        // Favour the start, since most of a segment may be unused.
+        Some((path, 0..len.min(64 << self.rng.random_range(0..12))))
+    }
+
+    /// Flips bits in the WAL batches holding the term and vote.
     fn rot_vote(&mut self) {
         let Ok((stored, journal)) = self.inspect(&self.disk) else {
             return;
@@ -562,7 +551,6 @@ impl Drive {
         self.was_damaged = true;
     }
 
-    /// Removes files of the store.
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
         let files = self.disk.files();
         let data = Path::new(DATA);
@@ -571,6 +559,7 @@ impl Drive {
             StoreDamage::Registers => &[MANIFEST],
             StoreDamage::Files => &["", MANIFEST, SNAPSHOTS],
         };
+
         for directory in directories.iter().map(|name| data.join(name)) {
             let paths = files
                 .list(&directory)
@@ -584,19 +573,25 @@ impl Drive {
         self.is_broken = true;
     }
 
-    /// Returns the data that a start finds, if the store has lost its term and vote.
+    /// What a start finds if the store has lost its term and vote.
     pub(super) fn broken_data(&self) -> Option<Data> {
-        let config = self
-            .is_broken
-            .then(|| StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0))?;
+        if !self.is_broken {
+            return None;
+        }
+        let config = StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0);
         Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
     }
 
-    /// Undoes the flipped bits if they would keep the node from continuing as the same member,
-    /// because the group may have no majority without it. That is the case if the store has lost
-    /// its term, its vote, or a last group of batches without a safety marker. It also holds if the
-    /// node has no peer.
+    /// Undoes bit flips that would stop the node from resuming as the same member, because the
+    /// group may have no majority without it.
+    ///
+    /// Damage is fatal if it destroys the term, the vote or a final group without a safety marker,
+    /// or if the node has no peers.
     fn undo_fatal_damage(&mut self) {
+        if !self.was_damaged {
+            return;
+        }
+
         let load = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
             DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config)
@@ -604,15 +599,14 @@ impl Drive {
                 .load()
                 .ok()
         };
-        let number = |disk| {
+        let last_batch = |disk| {
             load(disk)
                 .filter(|stored| !stored.peers.is_empty())
                 .map(|stored| stored.number)
         };
-        if self.was_damaged
-            && number(self.disk.copy(0))
-                .is_none_or(|found| Some(found) != number(self.copy_of_disk(0)))
-        {
+
+        let damaged = last_batch(self.disk.copy(0));
+        if damaged.is_none() || damaged != last_batch(self.copy_of_disk(0)) {
             self.undo_damage();
         }
     }
@@ -625,10 +619,8 @@ impl Drive {
         }
     }
 
-    // Starts.
-
-    /// Creates the files of a member of the new group `first` from a backup. If the command
-    /// `may_crash`, it dies after a random number of changes. The power may fail afterwards.
+    /// Restores a backup as a member of the new group `first`, possibly followed by a power loss.
+    /// With `may_crash`, the command dies after a random number of changes.
     pub(super) fn restore(
         &mut self,
         backup: Opened,
@@ -642,31 +634,30 @@ impl Drive {
         if may_crash {
             self.crash_within(RESTORE_CHANGES_MAX);
         }
+
         let tables =
             |directory: &Path| table_files(&self.disk.files(), directory, &ReadFault::default());
         let config = config.with_segment_bytes(self.config.segment_bytes);
         let result = restore(path, self.owner, first, backup, (&config, &tables));
+
         let has_crashed = self.disk.has_crashed();
-        // Only a restore that has reported its end promises that its visible store is safe.
+        // A restore promises that its store is safe only once it has reported success.
         if has_crashed {
             self.lose_power()
         } else {
             self.end_process()
         }
-        match (
-            result,
-            DiskStorage::inspect(&self.disk.files(), path, group, node),
-        ) {
+
+        let inspected = DiskStorage::inspect(&self.disk.files(), path, group, node);
+        match (result, inspected) {
             (Err(RestoreError::HasData), _) => Restoration::Refused,
             (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),
             (_, Ok(Some((identity, Stored { hard_state, .. }, _)))) => {
-                let hard_state = Some(hard_state);
-                let compacted = Some((index, term));
                 self.acknowledged = Acknowledged::default();
                 let batch = Persist {
                     number: 1,
-                    hard_state,
-                    compacted,
+                    hard_state: Some(hard_state),
+                    compacted: Some((index, term)),
                     first: index + 1,
                     ..Persist::default()
                 };
@@ -679,59 +670,67 @@ impl Drive {
         }
     }
 
-    /// Opens the files for a process of `me`, and creates them if there are none. Returns them with
-    /// the number of attempts that have crashed.
+    /// Opens or creates the files for a new process, and returns them with the number of attempts
+    /// that crashed.
     ///
-    /// An attempt may meet a full or broken disk. The last one does not, so the node stops only at
-    /// its first write or measurement. For the same reason, a squeeze leaves a start half a floor.
-    ///
-    /// # Errors
-    /// The files cannot be loaded.
+    /// Earlier attempts may hit a full or broken disk, but the last never does, so the node only
+    /// stops at its first write or measurement. For the same reason, a squeeze leaves it half a
+    /// floor.
     pub(super) fn mount(&mut self, identity: &Identity) -> Result<(Mounted, u64), StorageError> {
         self.read_fault.set(false);
         let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
         match next_start {
             NextStart::Unchanged => {}
-            NextStart::Damaged => (0..self.rng.random_range(1..=3)).for_each(|_| self.rot()),
+            NextStart::Damaged => {
+                for _ in 0..self.rng.random_range(1..=3) {
+                    self.rot();
+                }
+            }
             NextStart::DamagedVote => self.rot_vote(),
             NextStart::Whole => self.undo_damage(),
         }
         self.undo_fatal_damage();
+
         if self.is_squeezed() {
             let space = self.resize(None, self.used());
             self.small
                 .give_back((space.floor() / 2).saturating_sub(space.available));
             self.resize(None, self.used());
         }
-        self.small.measure_now();
+        self.small.force_measurement();
+
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
             let attempt = self.open(identity);
             let has_crashed = self.disk.has_crashed();
-            crashes += u64::from(has_crashed);
+            if has_crashed {
+                crashes += 1;
+            }
             self.end_process();
             self.undo_fatal_damage();
             if !has_crashed && self.fault.is_none() {
                 attempt?;
             }
         }
+
         self.disk.set_fault(None);
         let mut mounted = self.open(identity)?;
         if next_start == NextStart::Whole {
             commit(&mut mounted.store, &self.acknowledged.repairs())?;
         }
         self.set_fault(self.fault);
-        // The store now builds on what it has found in the journal.
-        self.damaged
-            .drain(..)
-            .filter(|path| !path.starts_with(Path::new(DATA).join(SNAPSHOTS)))
-            .for_each(|path| self.disk.keep_flips(&path));
+
+        // From here on, the store builds on what it found in the WAL.
+        for path in self.damaged.drain(..) {
+            if !path.starts_with(Path::new(DATA).join(SNAPSHOTS)) {
+                self.disk.keep_flips(&path);
+            }
+        }
         Ok((mounted, crashes))
     }
 
-    /// Runs [`space::free_at_start`]. Like the last attempt to [mount](Self::mount), it meets no
-    /// fault.
+    /// Runs [`space::free_at_start`] without faults, like the last [mount](Self::mount) attempt.
     pub(super) fn free_at_start(
         &mut self,
         store: &mut DiskStorage,
@@ -743,8 +742,8 @@ impl Drive {
         if let Some(batch) = space::free_at_start(store, snapshots, tables, stored)? {
             self.acknowledged.written(vec![batch]);
             self.acknowledged.synced();
-            // The batch has no number of its own, so the checker could not tell whether a power
-            // loss took it.
+            // The batch has no number of its own, so the checker couldn't tell if a power loss
+            // destroyed it.
             if !self.config.syncs {
                 self.write_back();
             }
@@ -753,7 +752,7 @@ impl Drive {
         Ok(())
     }
 
-    /// Opens the files in the order of a real node.
+    /// Opens the files in the same order as a real node.
     fn open(&mut self, identity: &Identity) -> Result<Mounted, StorageError> {
         let files = self.disk.files();
         let path = Path::new(DATA);
@@ -761,11 +760,13 @@ impl Drive {
         let safety = self.safety();
         let config = StoreConfig::new(files, safety, self.rng.random())
             .with_segment_bytes(self.config.segment_bytes);
+
         let mut store = match DiskStorage::open(path, group, node, &config)? {
             Some(store) => store,
             None => DiskStorage::create(path, identity.clone(), &config)?,
         };
         let stored = store.load()?;
+
         let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS), safety)?;
         let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
         Ok(Mounted {
@@ -776,21 +777,18 @@ impl Drive {
         })
     }
 
-    // Audits. They need a process whose batches are all reported as safe.
+    // Audits require that all of the process's batches have been reported as safe. Their errors
+    // describe what would be lost or changed.
 
-    /// Counts a sync, and returns whether an audit (a simulated crash on a copy of the disk) is
-    /// due.
+    /// Call this once per sync.
     pub(super) fn is_audit_due(&mut self) -> bool {
         self.audit_in = self.audit_in.saturating_sub(1);
         self.audit_in == 0
     }
 
-    /// Checks that the durable batches, the files of `snapshots` and the `checkpoint` would survive
-    /// a power loss now. With durability `os`, they must survive the end of the process. Also
-    /// checks that a scrub would find a flipped bit in the newest snapshot.
-    ///
-    /// # Errors
-    /// A description of what would be lost.
+    /// Checks that the durable batches, `snapshots` and `checkpoint` would survive a power loss
+    /// (or, with durability `os`, a process exit), and that a scrub would catch a bit flip in the
+    /// newest snapshot.
     pub(super) fn audit(
         &mut self,
         snapshots: &[SnapshotInfo],
@@ -799,47 +797,68 @@ impl Drive {
         let copy = self.audited_copy();
         self.cut_power_of(&copy);
         let choice: u64 = self.audits.random();
-        let mut check = || {
-            let (mut stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
-            self.exempt_damage(&mut stored, self.stored());
-            self.acknowledged.check(&stored, &mut journal)?;
-            let (base, _) = stored.log.base();
-            if base > 0
-                && !self.was_damaged
-                && snapshots
-                    .iter()
-                    .chain(&checkpoint)
-                    .all(|info| info.index < base)
-            {
-                return Err(format!(
-                    "neither the journal, nor a snapshot, nor a checkpoint has entry {base}"
-                ));
+        self.check_survivors(&copy, snapshots, checkpoint)
+            .map_err(|what| format!("if it crashes now, {what}"))?;
+
+        match snapshots.last() {
+            Some(newest) => self.audit_scrub(&copy, newest, choice),
+            None => Ok(()),
+        }
+    }
+
+    fn check_survivors(
+        &mut self,
+        copy: &SimulatedDisk,
+        snapshots: &[SnapshotInfo],
+        checkpoint: Option<SnapshotInfo>,
+    ) -> Result<(), String> {
+        let (mut stored, mut journal) = self.inspect(copy).map_err(|error| error.detail())?;
+        self.exempt_damage(&mut stored, self.stored());
+        self.acknowledged.check(&stored, &mut journal)?;
+
+        let (base, _) = stored.log.base();
+        let covers_base = snapshots
+            .iter()
+            .chain(&checkpoint)
+            .any(|info| info.index >= base);
+        if base > 0 && !self.was_damaged && !covers_base {
+            return Err(format!(
+                "entry {base} is not in the WAL, a snapshot or a checkpoint"
+            ));
+        }
+
+        if let Some(info) = &checkpoint {
+            self.find_checkpoint(copy, info)?;
+        }
+        for info in snapshots {
+            if !self.torn.contains(&file_name(info)) {
+                scrub(copy, info)?;
             }
-            checkpoint
-                .iter()
-                .try_for_each(|info| self.find_checkpoint(&copy, info))?;
-            let mut whole = snapshots
-                .iter()
-                .filter(|info| !self.torn.contains(&file_name(info)));
-            whole.try_for_each(|info| scrub(&copy, info))
-        };
-        check().map_err(|what| format!("if it crashes now, {what}"))?;
-        let Some(info) = snapshots.last() else {
-            return Ok(());
-        };
+        }
+        Ok(())
+    }
+
+    fn audit_scrub(
+        &mut self,
+        copy: &SimulatedDisk,
+        info: &SnapshotInfo,
+        choice: u64,
+    ) -> Result<(), String> {
+        let path = snapshot_path(info);
         let Ok(len) = copy
             .files()
-            .open(&snapshot_path(info), Access::Read)
+            .open(&path, Access::Read)
             .and_then(|file| file.size())
         else {
             return Ok(());
         };
+
         let at = if self.audits.random_ratio(1, 4) {
             len.saturating_sub(1 + choice % TRAILER_LEN)
         } else {
             choice % info.len
         };
-        if copy.flip(&snapshot_path(info), at, 1 << (choice >> 61)) && scrub(&copy, info).is_ok() {
+        if copy.flip(&path, at, 1 << (choice >> 61)) && scrub(copy, info).is_ok() {
             return Err(format!(
                 "a scrub misses a flipped bit at byte {at} of the snapshot of entry {}",
                 info.index
@@ -848,13 +867,12 @@ impl Drive {
         Ok(())
     }
 
-    /// Does `work`, which writes a group of batches. Also checks what a crash at one of its changes
-    /// would leave, and returns a description of what would be lost.
+    /// Runs the group commit `work`, and checks what a crash partway through would leave.
     pub(super) fn audit_during<T>(
         &mut self,
         work: impl FnOnce(&mut Acknowledged) -> T,
     ) -> (T, Result<(), String>) {
-        // Most groups are one write and one sync.
+        // Most groups are just one write and one sync.
         let changes = if self.audits.random() {
             1
         } else {
@@ -866,9 +884,11 @@ impl Drive {
         let Some(copy) = copy else {
             return (result, Ok(()));
         };
+
         self.postpone_audit();
         copy.undo_flips(None);
         self.cut_power_of(&copy);
+
         let found = self.inspect(&copy).map_err(|error| error.detail());
         let checked = found.and_then(|(mut stored, mut journal)| {
             let mut expected = self.acknowledged.clone();
@@ -876,21 +896,16 @@ impl Drive {
             self.exempt_damage(&mut stored, expected.stored());
             expected.loaded(&stored, &mut journal, false)
         });
-        (
-            result,
-            checked.map_err(|what| {
-                format!("if it crashes after {changes} changes of this sync, {what}")
-            }),
-        )
+        let checked = checked
+            .map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}"));
+        (result, checked)
     }
 
-    /// Checks that a flipped bit near a record, or an unreadable page near the last one, would
-    /// change neither term and vote, nor the log, nor that record. In half of the audits the power
-    /// fails first. That may destroy the safety marker after the last group of batches, and the
-    /// store then treats that group as an incomplete write.
+    /// Checks that a bit flip near a record, or an unreadable page near the last one, wouldn't
+    /// silently change the term, the vote, the log or that record.
     ///
-    /// # Errors
-    /// A description of what would be lost or changed.
+    /// Half the time the power fails first. That can destroy the safety marker after the last
+    /// group, which the store then treats as an incomplete write.
     pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
         let Stored {
             number,
@@ -908,13 +923,12 @@ impl Drive {
         let Some((path, offsets)) = journal.locate(index) else {
             return Ok(());
         };
-        // Batches without entries lie behind it.
-        let end = offsets.end
-            + if self.audits.random() {
-                offsets.end - offsets.start
-            } else {
-                0
-            };
+
+        // Sometimes extend the range, to hit the entry-less batches that follow.
+        let mut end = offsets.end;
+        if self.audits.random() {
+            end += offsets.end - offsets.start;
+        }
         let copy = self.audited_copy();
         let is_marked = !self.config.syncs || self.audits.random();
         if !is_marked {
@@ -928,6 +942,7 @@ impl Drive {
             copy.flip(&path, at, 1 << self.audits.random_range(0..8));
             "a bit flips"
         };
+
         let checked = match self.inspect(&copy) {
             Ok((stored, _)) if stored.number < number && is_marked => {
                 Err(format!("it drops the safe batch {}", stored.number + 1))
@@ -939,33 +954,32 @@ impl Drive {
                     stored.hard_state, stored.log
                 ))
             }
-            Ok((_, mut journal)) => match journal
-                .read(index, 0)
-                .ok()
-                .and_then(|mut records| records.pop())
-            {
-                // The node recognises a replaced record by its term.
-                Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
-                _ => self
-                    .acknowledged
-                    .check_read(&mut journal, index, 0)
-                    .map(drop),
-            },
+            Ok((_, mut journal)) => {
+                let record = journal
+                    .read(index, 0)
+                    .ok()
+                    .and_then(|mut records| records.pop());
+                match record {
+                    // The node recognizes a replaced record by its term.
+                    Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
+                    _ => self
+                        .acknowledged
+                        .check_read(&mut journal, index, 0)
+                        .map(drop),
+                }
+            }
             Err(_) => Ok(()),
         };
         checked.map_err(|what| format!("if {damage} near the batch of entry {index}, {what}"))
     }
 
-    /// Checks that flipped bits in the batches that hold the term and the vote would change neither
-    /// of them. The store may refuse to load. It may drop the end of the journal only if the safety
-    /// marker is damaged too.
-    ///
-    /// # Errors
-    /// A description of what would be lost or changed.
+    /// Checks that bit flips can't silently change the term or vote. The store may refuse to load,
+    /// but may only drop the end of the WAL if the safety marker is damaged too.
     pub(super) fn audit_vote(&mut self, journal: &DiskJournal) -> Result<(), String> {
         let copy = self.copy_of_disk(0);
         let places = journal.locate_vote(self.stored().hard_state);
         let is_marked = flip_vote(&copy, &places, &mut self.losses);
+
         let Stored {
             number,
             hard_state,
@@ -987,15 +1001,13 @@ impl Drive {
         }
     }
 
-    /// Simulates on a copy of the disk a failure during a group commit, a restart, a further batch
-    /// and a power loss. Checks that the copy keeps everything that it loaded at the restart.
-    ///
-    /// # Errors
-    /// A description of what would be lost or changed.
+    /// On a copy, simulates a failed group commit, a restart, another batch and a power loss, and
+    /// checks that everything loaded at the restart survives.
     pub(super) fn audit_restart(&mut self) -> Result<(), String> {
         if self.was_damaged || self.stored().hard_state.term == 0 {
             return Ok(());
         }
+
         let copy = self.audited_copy();
         let mut expected = self.acknowledged.clone();
         let fails_sync = self.config.syncs && self.audits.random();
@@ -1008,6 +1020,7 @@ impl Drive {
                 .ok_or("the store is missing")?;
             let stored = store.load().map_err(|error| error.detail())?;
             expected.loaded(&stored, &mut store.journal(), false)?;
+
             let count = if is_first {
                 4
             } else {
@@ -1024,6 +1037,7 @@ impl Drive {
                     crash
                 }));
             }
+
             let is_safe = commit(&mut store, &batches).is_ok();
             expected.written(batches);
             if is_safe {
@@ -1034,16 +1048,18 @@ impl Drive {
                 self.cut_power_of(&copy);
             }
         }
+
         let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
         expected.check(&stored, &mut journal)
     }
 
-    /// Takes the hashes and the information about other members from `expected`, if the disk was
-    /// damaged. The store does not promise to keep them through damage, and they may vanish later
-    /// than at the next start: for example, when a power loss takes the bookmark that has them.
+    /// After damage, copies the peers and hashes from `expected`, since the store doesn't promise
+    /// to keep them. They can vanish even after the next start, for example when a power loss
+    /// destroys the bookmark holding them.
     fn exempt_damage(&self, found: &mut Stored, expected: &Stored) {
         if self.was_damaged {
-            (found.peers, found.hashes) = (expected.peers.clone(), expected.hashes.clone());
+            found.peers = expected.peers.clone();
+            found.hashes = expected.hashes.clone();
         }
     }
 
@@ -1053,7 +1069,7 @@ impl Drive {
         self.copy_of_disk(seed)
     }
 
-    /// Postpones the next audit by a random number of syncs that grows with the size of the files.
+    /// The delay is random, and grows with the size of the files.
     fn postpone_audit(&mut self) {
         self.audit_in += self
             .audits
@@ -1070,7 +1086,7 @@ impl Drive {
         }
     }
 
-    /// Checks that a start on this copy of the disk would continue from a checkpoint.
+    /// Checks that a start on `copy` would resume from the checkpoint.
     fn find_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         let files = copy.files();
         let directory = Path::new(DATA).join(SNAPSHOTS);
@@ -1085,20 +1101,19 @@ impl Drive {
             .ok()
         };
         let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
+
         let is_set_aside = self
             .disk
             .files()
             .kind(&directory.join(tables::DAMAGED))
             .is_some();
-        // The copy has no flipped bits, so it may show a newer checkpoint that the node could not
-        // read.
+        // The copy has no bit flips, so it may hold a newer checkpoint that the node couldn't read.
         let is_newer = |found: &SnapshotInfo| self.was_damaged && found.index > info.index;
         let is_same = |found: &SnapshotInfo| (found.index, found.term) == (info.index, info.term);
-        let is_there =
-            found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside;
-        is_there
-            .then_some(())
-            .ok_or(format!("the checkpoint of entry {} is missing", info.index))
+        if found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside {
+            return Ok(());
+        }
+        Err(format!("the checkpoint of entry {} is missing", info.index))
     }
 
     fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskJournal), StorageError> {
@@ -1110,31 +1125,27 @@ impl Drive {
     }
 }
 
-/// Returns a write batch with one entry of up to a page. Its batch number and its entry's index are
-/// `ahead` higher than the last ones in `stored`.
+/// A batch with one entry of up to a page, `ahead` positions past the end of `stored`.
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
     let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
-    let records = vec![
-        (&LogRecord {
-            term: stored.hard_state.term,
-            entry,
-            body,
-            at: Instant::ZERO,
-        })
-            .into(),
-    ];
+    let record = LogRecord {
+        term: stored.hard_state.term,
+        entry,
+        body,
+        at: Instant::ZERO,
+    };
     Persist {
         number: stored.number + ahead,
         first: stored.log.last() + ahead,
-        records,
+        records: vec![(&record).into()],
         ..Persist::default()
     }
 }
 
-/// Flips a bit in the first of the `places` from [`DiskJournal::locate_vote`]. A later summary in
-/// the journal makes up for that batch, so usually the other places get a flipped bit too. Returns
-/// whether the safety marker, the last of the places, is intact.
+/// Flips a bit in the first of the `places` from [`DiskJournal::locate_vote`], and usually in the
+/// others too, since a later summary would make up for it. Returns whether the last place, the
+/// safety marker, is intact.
 fn flip_vote(
     disk: &SimulatedDisk,
     places: &[(PathBuf, std::ops::Range<u64>)],
@@ -1155,7 +1166,6 @@ fn flip_vote(
     is_spared
 }
 
-/// Reads the whole file of a snapshot, and describes what is wrong with it.
 fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
     let mut snapshot_store = FileSnapshotStore::inspect(&disk.files(), &snapshot_path(info))
         .map_err(|error| error.detail())?;
@@ -1167,7 +1177,6 @@ fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         .map_err(|error| error.detail())
 }
 
-/// Path of the file of a snapshot on a drive.
 pub(super) fn snapshot_path(info: &SnapshotInfo) -> PathBuf {
     Path::new(DATA).join(SNAPSHOTS).join(file_name(info))
 }
@@ -1194,6 +1203,7 @@ mod tests {
                 .unwrap();
             drive.disk.write_back();
             let copy = drive.copy();
+
             files.remove(path).unwrap();
             drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
             if seed == 0 {
@@ -1202,8 +1212,9 @@ mod tests {
                 drive.lose_power();
                 returned += drive.used();
             }
-            let room = drive.measure(Instant::ZERO, None, &mut 0).unwrap().unwrap();
-            assert_eq!(room.available, room.floor());
+
+            let space = drive.measure(Instant::ZERO, None, &mut 0).unwrap().unwrap();
+            assert_eq!(space.available, space.floor());
         }
         assert!(returned > 0, "no power loss has undone the removal");
     }
@@ -1216,18 +1227,18 @@ mod tests {
         };
         let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), 0);
         let reported = |drive: &Drive| drive.disk.files().space(Path::new(DATA));
-        let room = drive
+        let space = drive
             .measure(Instant::ZERO, None, &mut 1000)
             .unwrap()
             .unwrap();
         drive.put_back(drive.copy());
-        assert_eq!(reported(&drive), Some(room));
+        assert_eq!(reported(&drive), Some(space));
         drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
         assert_eq!(
             reported(&drive),
             Some(DiskSpace {
-                available: room.floor(),
-                ..room
+                available: space.floor(),
+                ..space
             })
         );
     }

@@ -1,5 +1,5 @@
-//! The storage of a node's host. A [`Volume`](volume::Volume) has a drive with the real files, and
-//! the threads that write the WAL and the snapshots.
+//! Node storage. A [`Volume`](volume::Volume) combines a drive holding the real files with the
+//! threads that write the WAL and snapshots.
 
 pub(super) mod disk;
 pub(super) mod drive;

@@ -1,5 +1,4 @@
-//! A disk with no more space than the documentation demands
-//! (docs/internals/protocol/snapshots.md#disk-space).
+//! A disk with only the minimum space required by docs/internals/protocol/snapshots.md#disk-space.
 
 use std::time::Duration;
 
@@ -7,21 +6,20 @@ use hovercraft_core::Node;
 use hovercraft_core::storage::DiskSpace;
 use r2p2::Instant;
 
-/// The disk that the file system reports. It is scaled down from the real minimum, like the runs.
+/// The real minimum, scaled down to match simulated runs.
 pub(crate) const SMALL_DISK: DiskSpace = DiskSpace {
     available: 0,
     size: 4 << 20,
 };
-/// Time between two measurements of a node's free disk space.
-const MEASURED_EVERY: Duration = Duration::from_millis(4);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(4);
 
-/// How much space another process leaves on a disk.
+/// How much space a competing process leaves free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Squeeze {
-    /// It takes space once, and leaves this many sixteenths of the [floor](DiskSpace::floor).
+    /// It allocates once, leaving this many sixteenths of the [floor](DiskSpace::floor).
     Leaves(u64),
-    /// It grows and shrinks, so that the node keeps its floor but is one byte short of any snapshot
-    /// that it needs.
+    /// It grows and shrinks so that the node keeps its floor, but is one byte short of any snapshot
+    /// it needs.
     Tight,
 }
 
@@ -29,23 +27,23 @@ pub enum Squeeze {
 struct OtherProcess {
     squeeze: Squeeze,
     until: Instant,
-    /// Free bytes that it has left.
+    /// Bytes left free.
     left: u64,
-    /// Bytes that the node may use in total.
+    /// Total bytes available to the node.
     usable: u64,
 }
 
-/// The capacity of a small disk, of which another process may take a part.
+/// A small disk's capacity, which a competing process may reduce.
 #[derive(Debug, Default)]
 pub(super) struct SmallDisk {
     other: Option<OtherProcess>,
-    /// Size of the largest snapshot or table file on any disk, at the last measurement.
+    /// Size of the largest snapshot or table file on any disk, as last measured.
     state: u64,
     measure_at: Instant,
 }
 
 impl SmallDisk {
-    /// Lets another process take space until the given time. The node's files have `used` bytes.
+    /// `used` is the size of the node's files.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
         let left = match squeeze {
             Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
@@ -67,7 +65,7 @@ impl SmallDisk {
         self.other = None;
     }
 
-    /// Takes `bytes` from the other process.
+    /// Reclaims `bytes` from the competing process.
     pub(super) fn give_back(&mut self, bytes: u64) {
         if let Some(other) = &mut self.other {
             other.usable += bytes;
@@ -78,34 +76,33 @@ impl SmallDisk {
         self.state = bytes;
     }
 
-    /// Makes a measurement due, because a new process starts with one.
-    pub(super) fn measure_now(&mut self) {
+    /// A new process starts with a measurement.
+    pub(super) fn force_measurement(&mut self) {
         self.measure_at = Instant::ZERO;
     }
 
-    /// Whether the node should measure its disk now.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if now < self.measure_at {
             return false;
         }
         self.other.take_if(|other| now >= other.until);
-        self.measure_at = now + MEASURED_EVERY;
+        self.measure_at = now + MEASURE_INTERVAL;
         true
     }
 
-    /// Returns the bytes that `node` may use in total, of which it has `used` some.
+    /// Total bytes available to `node`, including those it has `used`.
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
-        // The sizing formula of docs/guide/tables.md: three copies of the state, the WAL and the
-        // reserve.
-        let whole = 3 * self.state + SMALL_DISK.size / 2;
+        // The sizing formula from docs/guide/tables.md: three copies of the state, plus the WAL and
+        // the reserve.
+        let capacity = 3 * self.state + SMALL_DISK.size / 2;
         let Some(other) = &mut self.other else {
-            return whole;
+            return capacity;
         };
         if other.squeeze == Squeeze::Tight {
             other.left += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
             other.usable = used + other.left;
         }
-        other.usable.min(whole)
+        other.usable.min(capacity)
     }
 }
 

@@ -1,9 +1,8 @@
-//! The snapshot thread of a node. It runs the real snapshot store, and adds only time.
+//! A node's snapshot thread: the real snapshot store plus simulated latency.
 //!
-//! It handles one job after the other. The file operations of a job all happen at its end, or as
-//! far as they get when the process dies earlier. Without a disk the snapshots are in memory.
-//!
-//! A real node writes checkpoints on another thread. So here they let other jobs pass.
+//! Jobs run one at a time. A job's file operations all happen when it completes, or partially if
+//! the process dies first. Other jobs may overtake a checkpoint, because a real node writes those
+//! on a separate thread. Nodes without a disk keep their snapshots in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,48 +22,45 @@ use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
 
-/// Cap on the usual duration of writing a snapshot or checkpoint. That duration follows from the
-/// disk's speed when the job begins. A disk that hangs then may recover soon after, and later jobs
-/// must not wait much longer.
+/// Caps the time to write a snapshot or checkpoint. It's fixed by the disk's speed at the start,
+/// and a hung disk may recover soon after, so later jobs mustn't be held up much longer.
 const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 
-/// A kind of work with snapshots or with the journal that can be delayed separately.
+/// A kind of snapshot or WAL work that can be delayed on its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// The snapshot store writes a snapshot.
+    /// Writing a snapshot.
     Take,
-    /// The snapshot store writes a checkpoint.
+    /// Writing a checkpoint.
     Checkpoint,
-    /// The snapshot store reads a chunk for another node.
+    /// Reading a chunk for a peer.
     Read,
-    /// The snapshot store stores a received chunk.
+    /// Storing a received chunk.
     Receive,
-    /// The snapshot store checks a received snapshot.
+    /// Verifying a received snapshot.
     Seal,
-    /// The applier loads a snapshot or a checkpoint.
+    /// Loading a snapshot or checkpoint into the applier.
     Install,
-    /// The snapshot store reads entries from the journal.
+    /// Reading entries from the WAL.
     ReadJournal,
 }
 
-/// A node's snapshot thread. See the [module](self).
 pub(crate) struct SnapshotStore {
     config: DiskConfig,
     rng: SmallRng,
     kept: Box<dyn snapshot::SnapshotStore>,
-    /// The tables of a durable node.
+    /// A durable node's tables.
     store: Option<Arc<Store>>,
-    /// Pending jobs; the first one is in progress.
+    /// The first job is in progress.
     work: VecDeque<Job>,
-    /// Additional time for the check of a received snapshot.
+    /// Extra time for verifying a received snapshot.
     seal_delay: Duration,
-    /// Additional time for the next step of each kind.
+    /// One-shot extra time per kind of step.
     delays: BTreeMap<Step, Duration>,
-    /// Number of steps that were slowed down by an entry of `delays`.
+    /// How many `delays` have been applied.
     delayed: u64,
 }
 
-/// A job for the snapshot store.
 #[derive(Debug)]
 pub(crate) enum Job {
     Take(SnapshotWanted, Box<Frozen>),
@@ -87,7 +83,6 @@ impl Job {
 }
 
 impl SnapshotStore {
-    /// Creates an empty snapshot store.
     pub(super) fn new(config: DiskConfig, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed ^ 0xa2c4);
         Self {
@@ -102,7 +97,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Adds a job. If the job begins at once, returns its duration; the caller then calls
+    /// Queues a job. If it starts immediately, returns the time after which to call
     /// [`SnapshotStore::end`].
     pub(crate) fn push(&mut self, job: Job) -> Option<Duration> {
         self.work.push_back(job);
@@ -113,7 +108,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Carries out the current job, if there is one, and returns the event for the node.
+    /// Performs the current job, if any.
     pub(crate) fn end(
         &mut self,
         journal: &mut dyn Journal,
@@ -133,14 +128,11 @@ impl SnapshotStore {
                     wanted.index,
                     "a checkpoint is taken at its index"
                 );
-                frozen
-                    .save(
-                        self.store
-                            .as_ref()
-                            .expect("only a durable node has checkpoints"),
-                        &wanted,
-                    )
-                    .map(Some)
+                let store = self
+                    .store
+                    .as_ref()
+                    .expect("only a durable node has checkpoints");
+                frozen.save(store, &wanted).map(Some)
             }
             Some(Job::Work(work)) => {
                 carry_out(&mut *self.kept, (journal, self.store.as_deref()), work)
@@ -149,8 +141,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Ends the current job of a snapshot store in memory as if there were no room for snapshots.
-    pub(super) fn end_without_room(
+    /// Like [`end`](Self::end), but as if an in-memory store were out of space.
+    pub(super) fn end_without_space(
         &mut self,
         journal: &mut dyn Journal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
@@ -169,9 +161,9 @@ impl SnapshotStore {
         Ok(event)
     }
 
-    /// Begins the next job, if there is one, and returns its duration.
+    /// Starts the next job, if any, and returns its duration.
     pub(super) fn begin(&mut self) -> Option<Duration> {
-        let whole = self.config.draw_duration(&mut self.rng);
+        let sync_time = self.config.sample_duration(&mut self.rng);
         if self.work.len() > 1
             && matches!(self.work[0], Job::Save(..))
             && self.rng.random_ratio(7, 8)
@@ -179,73 +171,69 @@ impl SnapshotStore {
             self.work.rotate_left(1);
             return self.begin();
         }
-        let delay = self
-            .work
-            .front()?
-            .step()
-            .map_or(Duration::ZERO, |step| self.take_delay(step));
-        let usual = match self.work.front()? {
-            Job::Work(SnapshotStoreWork::ScrubTables) => whole / 16,
-            Job::Save(..) => (whole * 2).min(HANGS_FOR_MAX),
-            // Caches make these fast.
-            Job::Work(SnapshotStoreWork::Read { .. } | SnapshotStoreWork::Receive(_)) => whole / 16,
-            Job::Work(
-                SnapshotStoreWork::ReadJournal { .. }
-                | SnapshotStoreWork::Scrub { .. }
-                | SnapshotStoreWork::ScrubJournal,
-            ) => whole / 16,
-            Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
-            Job::Work(SnapshotStoreWork::Seal) => whole + self.seal_delay,
-            Job::Work(_) => whole,
+
+        let delay = match self.work.front()?.step() {
+            Some(step) => self.take_delay(step),
+            None => Duration::ZERO,
         };
-        Some(usual + delay)
+        let duration = match self.work.front()? {
+            Job::Take(..) => (sync_time * 8).min(HANGS_FOR_MAX),
+            Job::Save(..) => (sync_time * 2).min(HANGS_FOR_MAX),
+            // Caches make these fast.
+            Job::Work(
+                SnapshotStoreWork::Read { .. }
+                | SnapshotStoreWork::Receive(_)
+                | SnapshotStoreWork::ReadJournal { .. }
+                | SnapshotStoreWork::Scrub { .. }
+                | SnapshotStoreWork::ScrubJournal
+                | SnapshotStoreWork::ScrubTables,
+            ) => sync_time / 16,
+            Job::Work(SnapshotStoreWork::Seal) => sync_time + self.seal_delay,
+            Job::Work(_) => sync_time,
+        };
+        Some(duration + delay)
     }
 
-    /// Makes the next piece of work of the kind `step` take `delay` longer, even if it happens in a
-    /// later process.
     pub(super) fn delay_next(&mut self, step: Step, delay: Duration) {
         self.delays.insert(step, delay);
     }
 
-    /// Returns the additional time for a step that begins now.
     pub(crate) fn take_delay(&mut self, step: Step) -> Duration {
-        self.delays
-            .remove(&step)
-            .inspect(|_| self.delayed += 1)
-            .unwrap_or_default()
+        let Some(delay) = self.delays.remove(&step) else {
+            return Duration::ZERO;
+        };
+        self.delayed += 1;
+        delay
     }
 
-    /// Removes the delays of all steps that have not begun.
     pub(super) fn remove_delays(&mut self) {
         self.delays.clear();
     }
 
-    /// Returns the number of steps that were delayed.
     pub(super) fn delayed(&self) -> u64 {
         self.delayed
     }
 
-    /// Drops all jobs, and continues with the snapshots in `kept` and the tables in `store`.
+    /// Drops all jobs and switches to the given snapshots and tables.
     pub(super) fn restart(
         &mut self,
         kept: Box<dyn snapshot::SnapshotStore>,
         store: Option<Arc<Store>>,
     ) {
         self.work.clear();
-        (self.kept, self.store) = (kept, store);
+        self.kept = kept;
+        self.store = store;
     }
 
-    /// Returns the tables of a durable node.
     pub(crate) fn store(&self) -> Option<&Arc<Store>> {
         self.store.as_ref()
     }
 
-    /// Returns the newest checkpoint.
     pub(super) fn checkpoint(&self) -> Option<SnapshotInfo> {
         self.store.as_ref()?.checkpoint().map(|(info, _)| info)
     }
 
-    /// Returns the snapshots that have a file of their own, ordered by index.
+    /// The snapshots that have their own file, by index.
     pub(super) fn files(&self) -> Vec<SnapshotInfo> {
         self.kept
             .list()
@@ -254,8 +242,7 @@ impl SnapshotStore {
             .collect()
     }
 
-    /// Returns the newest snapshot or checkpoint whose key-value pairs are in the node's table
-    /// database, and not in a file of their own.
+    /// The newest snapshot or checkpoint held by the table database.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
         let views = self
             .kept
@@ -265,47 +252,40 @@ impl SnapshotStore {
         views.chain(self.checkpoint()).max_by_key(|info| info.index)
     }
 
-    /// Whether the node's table database holds this snapshot, so that it can be loaded without a
-    /// snapshot file.
+    /// Whether the table database holds this snapshot, so that no file is needed.
     pub(crate) fn is_in_store(&self, info: &SnapshotInfo) -> bool {
         self.store.as_ref().is_some_and(|store| store.has(info))
     }
 
-    /// Sets the additional time for the check of a received snapshot.
     pub(super) fn set_seal_delay(&mut self, delay: Duration) {
         self.seal_delay = delay;
     }
 
-    /// Whether the snapshot store is checking a received snapshot.
     pub(super) fn is_sealing(&self) -> bool {
         matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
-    /// Returns the index of the received snapshot that the snapshot store is checking, if there is
-    /// one.
+    /// The index of the received snapshot being verified.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
-        self.is_sealing()
-            .then(|| self.kept.receiving())?
-            .map(|info| info.index)
+        if !self.is_sealing() {
+            return None;
+        }
+        self.kept.receiving().map(|info| info.index)
     }
 
-    /// Whether the snapshot store is taking a snapshot or a checkpoint.
     pub(super) fn is_taking(&self) -> bool {
         matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..)))
     }
 
-    /// Changes how long jobs take.
     pub(crate) fn set_config(&mut self, config: DiskConfig) {
         self.config = config;
     }
 
-    /// Opens a snapshot for reading.
     pub(crate) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
         self.kept.open(info.id)
     }
 
-    /// Returns the term of the last entry in the snapshot or checkpoint at this index, if the
-    /// snapshot store has one.
+    /// The term of the snapshot or checkpoint at `index`.
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept
             .list()

@@ -1,7 +1,4 @@
-//! The local clock of a host. It has its own starting point and its own rate, and may jump ahead.
-//!
-//! It never goes back: real processes read a monotonic clock. Setting a clock back therefore only
-//! makes it stand still.
+//! Per-process monotonic clocks.
 
 use std::time::Duration;
 
@@ -10,58 +7,55 @@ use r2p2::Instant;
 use r2p2_seal::WallTime;
 use rand::Rng;
 
-/// Settings for all clocks of a world.
+/// Clock settings, from which each process picks random values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClockConfig {
-    /// Maximum drift of a clock against the world's time, in parts per million. Drawn for each
-    /// process.
+    /// Maximum drift relative to world time, in parts per million.
     pub drift_ppm_max: u32,
-    /// Minimum value of a clock when its process starts.
+    /// Minimum initial reading.
     pub start_min: Duration,
-    /// Maximum value of a clock when its process starts. Drawn for each process.
+    /// Maximum initial reading.
     pub start_max: Duration,
 }
 
-/// Returns the true time of day at the moment `now` of a world.
 pub(crate) fn true_time_of_day(now: Instant) -> UnixTime {
     UnixTime::from_nanos(1_800_000_000_000_000_000) + now.since(Instant::ZERO)
 }
 
-/// Converts a time of day to the microseconds that packet protectors read.
+/// Packet protectors count in microseconds.
 pub(crate) fn wall_time(time: UnixTime) -> WallTime {
     time.as_nanos() / 1000
 }
 
-/// Rate of a clock without drift, in parts per million.
-const EVEN: u64 = 1_000_000;
+/// The rate without drift, in parts per million.
+const NOMINAL_RATE: u64 = 1_000_000;
 
-/// The monotonic clock of a process. It may drift, jump ahead and stand still.
+/// A clock with its own origin and rate, which may jump ahead. It's monotonic, so setting it back
+/// only stalls it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// A reference moment in the world's time. `local` is what the clock would show then, in
-    /// nanoseconds, if it could go backwards.
+    /// The reference point in world time.
     world: Instant,
+    /// The reading at `world` in nanoseconds, ignoring `floor`.
     local: i128,
-    /// Lower bound on the shown time, so that it never decreases.
+    /// Keeps the reading from decreasing.
     floor: Instant,
-    /// Microseconds that the clock counts in one second of the world.
+    /// Local microseconds per world second.
     rate: u64,
 }
 
 impl Default for Clock {
-    /// Returns a clock that shows the world's time.
     fn default() -> Self {
         Self {
             world: Instant::ZERO,
             local: 0,
             floor: Instant::ZERO,
-            rate: EVEN,
+            rate: NOMINAL_RATE,
         }
     }
 }
 
 impl Clock {
-    /// Creates a clock that starts now.
     pub(crate) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
         let drift = i64::from(config.drift_ppm_max);
         let drift = if drift == 0 {
@@ -75,25 +69,24 @@ impl Clock {
         } else {
             rng.random_range(config.start_min.as_nanos() as u64..=start)
         };
+
         let mut clock = Self {
             world: now,
             local: local.into(),
             floor: Instant::from_nanos(local),
-            rate: EVEN,
+            rate: NOMINAL_RATE,
         };
         clock.set_drift(now, drift);
         clock
     }
 
-    /// Returns the local time at a moment of the world, which must not be before the last change of
-    /// the clock.
+    /// The reading at `world`, which must not precede the clock's last change.
     pub(crate) fn local(&self, world: Instant) -> Instant {
-        let nanos = self.unbound(world).clamp(0, u64::MAX.into());
+        let nanos = self.unclamped(world).clamp(0, u64::MAX.into());
         self.floor.max(Instant::from_nanos(nanos as u64))
     }
 
-    /// Returns the moment of the world at which the clock first shows `local`, unless the clock is
-    /// changed before.
+    /// When the clock will first read `local`, if left unchanged.
     pub(super) fn world(&self, local: Instant) -> Instant {
         if local <= self.floor {
             return self.world;
@@ -101,11 +94,12 @@ impl Clock {
         if local == Instant::FAR_FUTURE {
             return local;
         }
+
         let nanos = (i128::from(local.as_nanos()) - self.local)
             .max(0)
             .unsigned_abs();
-        let scaled = nanos * u128::from(EVEN);
-        // Divisions of 128 bits are slow, and needed only after hours.
+        let scaled = nanos * u128::from(NOMINAL_RATE);
+        // 128-bit division is slow, and only needed after hours.
         let passed = u64::try_from(scaled).map_or_else(
             |_| scaled.div_ceil(self.rate.into()),
             |scaled| scaled.div_ceil(self.rate).into(),
@@ -113,11 +107,12 @@ impl Clock {
         self.world + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Sets the drift in parts per million, from now on. The rate is at least half that of the
-    /// world.
+    /// The rate never drops below half speed.
     pub(crate) fn set_drift(&mut self, now: Instant, ppm: i64) {
         self.rebase(now);
-        self.rate = EVEN.saturating_add_signed(ppm).max(EVEN / 2);
+        self.rate = NOMINAL_RATE
+            .saturating_add_signed(ppm)
+            .max(NOMINAL_RATE / 2);
     }
 
     pub(crate) fn jump(&mut self, now: Instant, by: Duration) {
@@ -130,8 +125,8 @@ impl Clock {
         self.local -= by.as_nanos() as i128;
     }
 
-    /// Ends a standstill: the clock continues from the time that it shows.
-    pub(crate) fn go_on(&mut self, now: Instant) {
+    /// Ends a stall, continuing from the current reading.
+    pub(crate) fn resume(&mut self, now: Instant) {
         self.rebase(now);
         self.local = self.local.max(self.floor.as_nanos().into());
     }
@@ -139,18 +134,18 @@ impl Clock {
     fn rebase(&mut self, now: Instant) {
         *self = Self {
             world: now,
-            local: self.unbound(now),
+            local: self.unclamped(now),
             floor: self.local(now),
             rate: self.rate,
         };
     }
 
-    fn unbound(&self, world: Instant) -> i128 {
+    fn unclamped(&self, world: Instant) -> i128 {
         let scaled = u128::from(world.as_nanos().saturating_sub(self.world.as_nanos()))
             * u128::from(self.rate);
         let passed = u64::try_from(scaled).map_or_else(
-            |_| scaled / u128::from(EVEN),
-            |scaled| (scaled / EVEN).into(),
+            |_| scaled / u128::from(NOMINAL_RATE),
+            |scaled| (scaled / NOMINAL_RATE).into(),
         );
         self.local + passed as i128
     }
@@ -177,7 +172,7 @@ mod tests {
         )
     }
 
-    /// Checks the local time at each given moment, and that it never decreases.
+    /// Checks the given readings, and that they never decrease.
     fn assert_shows(clock: &Clock, shown: &[(Instant, Instant)]) {
         for &(world, local) in shown {
             assert_eq!(clock.local(world), local, "at {world:?}");
@@ -232,14 +227,17 @@ mod tests {
             ],
         );
         assert_eq!(clock.world(at(11)), at(116));
+
         clock.set_back(at(112), SECOND);
         assert_shows(
             &clock,
             &[(at(112), at(10)), (at(116), at(10)), (at(117), at(11))],
         );
-        let mut goes_on = clock;
-        goes_on.go_on(at(112));
-        assert_shows(&goes_on, &[(at(112), at(10)), (at(113), at(11))]);
+
+        let mut resumed = clock;
+        resumed.resume(at(112));
+        assert_shows(&resumed, &[(at(112), at(10)), (at(113), at(11))]);
+
         clock.jump(at(112), 4 * SECOND);
         assert_shows(&clock, &[(at(112), at(10)), (at(113), at(11))]);
     }
@@ -277,6 +275,7 @@ mod tests {
                 1 => clock.set_back(now, Duration::from_nanos(rng.random_range(0..1 << 35))),
                 _ => {}
             }
+
             let shown = clock.local(now);
             let deadline = shown + Duration::from_nanos(rng.random_range(1..1 << 33));
             let due = clock.world(deadline);

@@ -1,4 +1,4 @@
-//! Virtual time, and the events that are scheduled in it.
+//! Virtual time and its scheduled events.
 
 use std::time::Duration;
 
@@ -10,55 +10,50 @@ use crate::flight::Party;
 use crate::schedule::Schedule;
 use crate::world::datagram::Datagram;
 
-/// Something that happens at a later time.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
-    /// A datagram has crossed the network and reaches the receiver's link.
+    /// A datagram reaches the receiver's link.
     Arrive(Datagram),
     /// A datagram reaches its receiver.
     Deliver(Datagram),
-    /// A node has finished processing a datagram.
+    /// A node finishes processing a datagram.
     Read { node: u16, generation: u64 },
-    /// The alarm of a party may be due.
+    /// A party's timer may be due.
     WakeUp { party: Party, number: u64 },
-    /// The operating system tells a process that the process of a member has ended.
+    /// A process learns that a peer has exited.
     ProcessExit {
         to: u16,
         process: u64,
         member: MemberId,
         boot_id: u64,
     },
-    /// The disk or the snapshot store of a node has finished work for the process with this number.
+    /// Storage work for `process` completes.
     Stored {
         id: u16,
         process: u64,
         notice: Notice,
     },
-    /// A timer of the process that is starting on host `id` may be due.
+    /// A startup timer may be due.
     Start { id: u16 },
-    /// The slow service of node `id` reports its progress to the node.
+    /// A slow service reports its progress.
     Applied { id: u16 },
 }
 
-/// A completion signal that a node gets from its own disk or snapshot store.
+/// A storage completion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Notice {
-    /// The disk has finished a sync.
     Synced,
-    /// The snapshot store has finished a job.
     SnapshotStoreDone,
 }
 
-/// Maximum number of events at one instant. More events mean that some core keeps asking for an
-/// immediate wake-up, so that time never advances.
+/// Beyond this, some core must be requesting immediate wake-ups forever.
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
-/// The time of a world, and its future events.
 #[derive(Debug, Default)]
 pub(crate) struct EventQueue {
     now: Instant,
     events: Schedule<ScheduledEvent>,
-    /// Number of events taken at the current instant.
+    /// Events handled at the current instant.
     events_now: u64,
 }
 
@@ -67,7 +62,7 @@ impl EventQueue {
         self.now
     }
 
-    /// Schedules an event for the time `at`, or for now if that time has passed.
+    /// Times in the past are clamped to now.
     pub(crate) fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
         self.events.push(at.max(self.now), event);
     }
@@ -76,22 +71,19 @@ impl EventQueue {
         self.events.push(self.now + wait, event);
     }
 
-    /// Schedules the event that the timer of `party` has asked for, if any.
     pub(crate) fn schedule_wake_up(&mut self, party: Party, wake_up: Option<WakeUp>) {
         if let Some(WakeUp { at, number }) = wake_up {
             self.schedule(at, ScheduledEvent::WakeUp { party, number });
         }
     }
 
-    /// Advances to the next event and returns it. If none is due until `end`, advances to `end`.
-    ///
-    /// # Panics
-    /// If the time has not advanced for [`EVENTS_PER_INSTANT_MAX`] events.
+    /// Advances to the next event due by `end` and returns it, or else advances to `end`.
     pub(crate) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
         let Some((at, event)) = self.events.pop_until(end) else {
             self.now = end;
             return None;
         };
+
         self.events_now = if at == self.now {
             self.events_now + 1
         } else {
@@ -101,11 +93,12 @@ impl EventQueue {
             self.events_now < EVENTS_PER_INSTANT_MAX,
             "virtual time does not advance; last event: {event:?}"
         );
+
         self.now = at;
         Some(event)
     }
 
-    /// Makes the present work of all disks, snapshot stores and services end now.
+    /// Makes all pending disk, snapshot store and service work complete now.
     pub(crate) fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Stored};
         self.events.bring_forward(self.now, |event| {
@@ -113,7 +106,7 @@ impl EventQueue {
         });
     }
 
-    /// Returns when the last datagram or exit notice arrives that is on its way now.
+    /// When the last datagram or exit notification now in flight will arrive.
     pub(crate) fn last_arrival(&self) -> Instant {
         use ScheduledEvent::{Arrive, Deliver, ProcessExit};
         let arrivals = self
@@ -142,6 +135,7 @@ mod tests {
         );
         event_queue.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
         assert!(event_queue.advance(END).is_none());
+
         event_queue.end_hangs();
         assert!(matches!(
             event_queue.advance(END),

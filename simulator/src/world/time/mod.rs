@@ -1,4 +1,4 @@
-//! Virtual time: the scheduled events of the world, and the clock and the alarm of each process.
+//! Virtual time: the event queue, and each process's clock and timer.
 
 pub(super) mod clock;
 pub(super) mod event_queue;

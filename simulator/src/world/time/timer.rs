@@ -1,22 +1,20 @@
-//! The clock and the deadline of a process, and the one event that wakes the process.
+//! A process's deadline, and the single event that wakes it.
 //!
-//! Most deadlines move to a later time: each reply postpones the next retransmission. An event that
-//! is then too early stays in the schedule, and schedules another one when it fires. This avoids
-//! one event for every deadline that was ever set.
+//! Deadlines mostly move later, as each reply postpones the next retransmission. Rather than
+//! schedule an event per deadline, we let the early event fire and reschedule from there.
 
 use r2p2::Instant;
 
 use super::clock::Clock;
 
-/// The clock of a process, with its alarm.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timer {
     clock: Clock,
-    /// Time at which the process wants to wake up, on its own clock.
+    /// In local time.
     deadline: Instant,
-    /// Time of the scheduled event, in the world's time; `FAR_FUTURE` if there is none.
+    /// The scheduled event's world time, or `FAR_FUTURE` if there is none.
     wakes_at: Instant,
-    /// Number of the scheduled event. Older events of this process have no effect.
+    /// Identifies the scheduled event, so that older ones are ignored.
     number: u64,
 }
 
@@ -31,34 +29,41 @@ impl Default for Timer {
     }
 }
 
-/// A wake-up event that the caller must add to the world's event queue.
+/// An event that the caller must schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WakeUp {
     pub(crate) at: Instant,
     pub(crate) number: u64,
 }
 
+/// The outcome of a wake-up event.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fired {
+    Due,
+    /// The event was stale or early, in which case it may need a successor.
+    NotDue(Option<WakeUp>),
+}
+
 impl Timer {
-    /// Returns the time that the clock shows at the moment `now` of the world.
     pub(crate) fn local(&self, now: Instant) -> Instant {
         self.clock.local(now)
     }
 
-    /// Installs the clock of a new process.
     pub(crate) fn start(&mut self, clock: Clock) {
         self.clock = clock;
     }
 
-    /// Sets the time at which the process wants to wake up, on its own clock. Returns an event to
-    /// schedule, if a new one is needed.
+    /// Sets the local deadline, and returns an event if an earlier one is needed.
     pub(crate) fn set(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
         self.deadline = deadline;
         let at = self.clock.world(deadline).max(now);
-        (at < self.wakes_at).then(|| self.wake_up(at))
+        if at >= self.wakes_at {
+            return None;
+        }
+        Some(self.wake_up(at))
     }
 
-    /// Changes the clock, and adapts the alarm. Returns an event to schedule, if a new one is
-    /// needed.
+    /// Changes the clock, and returns an event if an earlier one is needed.
     pub(crate) fn change_clock(
         &mut self,
         now: Instant,
@@ -68,21 +73,20 @@ impl Timer {
         self.set(self.deadline, now)
     }
 
-    /// Handles the wake-up event `number`. Returns whether the process wakes up now, and the next
-    /// event to schedule if its deadline is later.
-    pub(crate) fn fired(&mut self, number: u64, now: Instant) -> (bool, Option<WakeUp>) {
+    pub(crate) fn fired(&mut self, number: u64, now: Instant) -> Fired {
         if number != self.number {
-            return (false, None);
+            return Fired::NotDue(None);
         }
+
         self.wakes_at = Instant::FAR_FUTURE;
         if self.deadline > self.clock.local(now) {
-            return (false, self.set(self.deadline, now));
+            return Fired::NotDue(self.set(self.deadline, now));
         }
         self.deadline = Instant::FAR_FUTURE;
-        (true, None)
+        Fired::Due
     }
 
-    /// Clears the alarm, because the process has ended.
+    /// Cancels the deadline when the process exits.
     pub(crate) fn clear(&mut self) {
         *self = Self {
             clock: self.clock,
@@ -122,18 +126,15 @@ mod tests {
         assert_eq!(timer.set(at(20), at(5)), None);
         assert_eq!(
             timer.fired(1, at(10)),
-            (
-                false,
-                Some(WakeUp {
-                    at: at(20),
-                    number: 2
-                })
-            )
+            Fired::NotDue(Some(WakeUp {
+                at: at(20),
+                number: 2
+            }))
         );
-        assert_eq!(timer.fired(2, at(20)), (true, None));
+        assert_eq!(timer.fired(2, at(20)), Fired::Due);
         assert_eq!(
             timer.fired(2, at(30)),
-            (false, None),
+            Fired::NotDue(None),
             "only after it is set again"
         );
     }
@@ -155,11 +156,11 @@ mod tests {
                 number: 2
             })
         );
-        assert_eq!(timer.fired(2, at(10)), (true, None));
+        assert_eq!(timer.fired(2, at(10)), Fired::Due);
         assert_eq!(
             timer.fired(1, at(20)),
-            (false, None),
-            "the event is outdated"
+            Fired::NotDue(None),
+            "the event is stale"
         );
     }
 
@@ -175,7 +176,7 @@ mod tests {
             })
         );
         timer.clear();
-        assert_eq!(timer.fired(1, at(3)), (false, None));
+        assert_eq!(timer.fired(1, at(3)), Fired::NotDue(None));
     }
 
     #[test]
