@@ -1,18 +1,19 @@
-//! Decides which tests can run on this machine, and how much of a sweep they run.
+//! Decides which tests can run on this machine, and how much of each sweep they cover.
 //!
 //! # Sweeps
 //!
-//! A sweep repeats one check for many seeds, crash points or configurations. By default it runs
-//! only a [`sample`], so that `cargo test` stays quick. With `HOVERCRAFT_FULL_TESTS=1` it runs
-//! every case. `.ci/full` sets the variable.
+//! A sweep repeats one check over many seeds, crash points or configurations. By default it runs
+//! only a [`sample`] to keep `cargo test` fast. Set `HOVERCRAFT_FULL_TESTS=1`, as `.ci/full` does,
+//! to run every case.
 //!
 //! # Tools, permissions and kernel features
 //!
-//! A test that lacks a prerequisite is skipped: it prints a line that begins with `SKIPPED`, and
-//! passes. `cargo test` shows that line, although it hides all other output of a passing test.
+//! A test whose prerequisite is missing prints a line starting with `SKIPPED` and passes. That line
+//! bypasses output capturing, so `cargo test` always shows it.
 //!
-//! If the variable `HOVERCRAFT_MAY_SKIP` is set, it lists the prerequisites that may be missing,
-//! separated by spaces. A test that lacks any other one fails. `.ci/common` sets the variable.
+//! To keep tests from being skipped unnoticed, `.ci/common` sets `HOVERCRAFT_MAY_SKIP` to a
+//! space-separated list of the prerequisites that may be missing. Any other missing prerequisite
+//! then fails the test.
 
 #![forbid(unsafe_code)]
 
@@ -26,41 +27,41 @@ use std::{env, thread};
 
 pub use sweep::{is_full_sweep, sample, sample_size};
 
-/// Name of the variable that lists the prerequisites that may be missing.
 const MAY_SKIP: &str = "HOVERCRAFT_MAY_SKIP";
 
-/// Start of the line that reports a skipped test.
 const SKIPPED: &str = "SKIPPED ";
 
-/// Returns the value of a successful trial of a prerequisite, or else returns from the test.
+/// Unwraps the result of probing a prerequisite, or skips the test by returning from it.
 ///
-/// The arguments are those of [`check`]: `require!("python3", runs("python3 --version"))`.
+/// Takes the same arguments as [`check`]: `require!("python3", runs("python3 --version"))`.
 #[macro_export]
 macro_rules! require {
-    ($name:expr, $trial:expr) => {
-        match $crate::check($name, $trial) {
+    ($name:expr, $probe:expr) => {
+        match $crate::check($name, $probe) {
             Some(found) => found,
             None => return,
         }
     };
 }
 
-/// Returns the value of a successful trial of the prerequisite `name`. Otherwise reports that the
-/// current test is skipped, with the error as the reason, and returns `None`.
+/// Unwraps the result of probing the prerequisite `name`, or reports the current test as skipped
+/// and returns `None`.
 ///
 /// # Panics
-/// If the trial has failed, and `HOVERCRAFT_MAY_SKIP` is set and does not contain `name`.
+/// If the probe failed, and `HOVERCRAFT_MAY_SKIP` is set but doesn't list `name`.
 #[track_caller]
-pub fn check<T>(name: &str, trial: Result<T, impl Display>) -> Option<T> {
-    let why = match trial {
+pub fn check<T>(name: &str, probe: Result<T, impl Display>) -> Option<T> {
+    let why = match probe {
         Ok(found) => return Some(found),
         Err(why) => why.to_string().replace('\n', " "),
     };
+
     let list = env::var(MAY_SKIP).ok();
     assert!(
         may_skip(name, list.as_deref()),
         "this test needs {name}, which is not in {MAY_SKIP}: {why}"
     );
+
     show(&format!(
         "{SKIPPED}{}: needs {name}: {why}",
         thread::current().name().unwrap_or("a test")
@@ -68,61 +69,58 @@ pub fn check<T>(name: &str, trial: Result<T, impl Display>) -> Option<T> {
     None
 }
 
-/// Shows the reports of skipped tests in the standard error of a test that ran as a child process.
+/// Forwards the `SKIPPED` lines from the stderr of a test that ran as a child process.
 pub fn show_skips_in(stderr: &str) {
-    stderr
-        .lines()
-        .filter(|line| line.starts_with(SKIPPED))
-        .for_each(show);
+    for line in stderr.lines().filter(|line| line.starts_with(SKIPPED)) {
+        show(line);
+    }
 }
 
 fn may_skip(name: &str, list: Option<&str>) -> bool {
     list.is_none_or(|list| list.split_whitespace().any(|listed| listed == name))
 }
 
-/// Prints a line past the test harness, which captures only the printing macros.
+/// Bypasses the test harness's output capturing, which only affects the print macros.
 fn show(line: &str) {
     _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// Tries a condition, for [`check`].
+/// Turns a condition into a probe result for [`check`].
 ///
 /// # Errors
-/// `why`, if the condition is false.
+/// Returns `why` if the condition is false.
 pub fn holds(condition: bool, why: &str) -> Result<(), &str> {
     if condition { Ok(()) } else { Err(why) }
 }
 
-/// Tries a command line whose words are separated by spaces, for [`check`].
+/// Probes for a tool by running a space-separated command line. For use with [`check`].
 ///
 /// # Errors
-/// The reason, if the command cannot be started or fails.
+/// Fails if the command cannot be started or exits unsuccessfully.
 pub fn runs(command: &str) -> Result<(), String> {
     let mut words = command.split(' ');
-    match Command::new(words.next().unwrap_or_default())
-        .args(words)
-        .output()
-    {
+    let executable = words.next().unwrap_or_default();
+    match Command::new(executable).args(words).output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(format!(
-            "`{command}` fails: {}",
+            "`{command}` failed: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         )),
         Err(error) => Err(format!("`{command}` cannot be started: {error}")),
     }
 }
 
-/// Finds the browser Chromium, for [`check`].
+/// Locates Chromium. For use with [`check`].
 ///
 /// # Errors
-/// Advice, if it is neither on the `PATH` nor named by `HOVERCRAFT_CHROMIUM`.
+/// Fails if it isn't on the `PATH` and `HOVERCRAFT_CHROMIUM` isn't set.
 pub fn chromium() -> Result<PathBuf, &'static str> {
     let path = env::var_os("PATH").unwrap_or_default();
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let mut candidates =
         env::split_paths(&path).flat_map(|folder| names.map(|name| folder.join(name)));
-    let given = env::var_os("HOVERCRAFT_CHROMIUM").map(PathBuf::from);
-    given
+    env::var_os("HOVERCRAFT_CHROMIUM")
+        .map(PathBuf::from)
         .or_else(|| candidates.find(|candidate| candidate.is_file()))
         .ok_or("it is not on the PATH; install it, or set HOVERCRAFT_CHROMIUM to its path")
 }
@@ -133,13 +131,14 @@ mod tests {
 
     const AS_CHILD: &str = "HOVERCRAFT_TEST_AS_CHILD";
 
-    /// The test starts itself as a child process, in which it lacks a tool.
+    /// Reruns itself as a child process that requires a nonexistent tool.
     #[test]
     fn a_missing_tool_is_listed_unless_that_is_forbidden() {
         if env::var_os(AS_CHILD).is_some() {
             require!("tool", runs("no-such-tool --version"));
-            panic!("a skipped test does not go on");
+            panic!("a skipped test must return early");
         }
+
         let name = thread::current().name().unwrap().to_owned();
         for (list, passes) in [
             (None, true),
@@ -156,6 +155,7 @@ mod tests {
                 .envs(list.map(|list| (MAY_SKIP, list)))
                 .output()
                 .unwrap();
+
             let line =
                 format!("SKIPPED {name}: needs tool: `no-such-tool --version` cannot be started");
             let is_listed = String::from_utf8_lossy(&output.stderr).contains(&line);

@@ -1,28 +1,27 @@
-//! Samples of sweeps.
+//! Sampling of sweeps.
 
 use std::env;
 
-/// Name of the variable that makes sweeps run every case.
 const FULL_TESTS: &str = "HOVERCRAFT_FULL_TESTS";
 
 /// Returns whether sweeps run every case.
 ///
-/// An assertion about a sweep as a whole, such as "some seed lost an entry", holds only then.
+/// Assertions about a whole sweep, such as "some seed lost an entry", only hold if this is true.
 pub fn is_full_sweep() -> bool {
     env::var_os(FULL_TESTS).is_some_and(|value| value == "1")
 }
 
 /// Returns `all` in a full sweep, and otherwise `few`.
 ///
-/// This is for sweeps that take a count, such as the number of cases of a property test.
+/// Use this for sweeps that take a count, such as the number of cases in a property test.
 pub fn sample_size<N>(all: N, few: N) -> N {
     if is_full_sweep() { all } else { few }
 }
 
 /// Returns all `cases` in a full sweep, and otherwise `few` of them.
 ///
-/// The sample is always the same. It is spread evenly from the first case to the last one, and a
-/// sample of one is the first case.
+/// The sample is deterministic and evenly spaced from the first case to the last. A sample of one
+/// is the first case.
 pub fn sample<T>(cases: impl IntoIterator<Item = T>, few: usize) -> impl Iterator<Item = T> {
     let cases = Vec::from_iter(cases);
     let count = sample_size(cases.len(), few);

@@ -1,18 +1,19 @@
-//! Collects the Rust blocks of README.md and of all pages in docs, so that the tests compile them.
+//! Extracts the Rust code blocks from README.md and docs/ so that the tests can compile them.
 //!
-//! All blocks of a page become one function that returns a `Result`. Each block is nested in the
-//! one before, so it can use what earlier blocks on its page define, and replace it.
+//! Each page becomes one function returning a `Result`. Every block is nested in the previous one,
+//! so it can use or shadow earlier definitions on the page.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    // Read when the script runs, because a copied target directory may belong to another checkout.
+    // Not `env!`, because a copied target directory may come from another checkout.
     let root = Path::new(&env::var_os("CARGO_MANIFEST_DIR").expect("Cargo sets it")).join("../..");
     let mut pages = vec![root.join("README.md")];
     find_pages(&root.join("docs"), &mut pages)?;
     pages.sort();
+
     println!("cargo::rerun-if-changed={}", root.join("docs").display());
     println!(
         "cargo::rerun-if-changed={}",
@@ -25,21 +26,22 @@ fn main() -> io::Result<()> {
         if blocks.is_empty() {
             continue;
         }
+
         _ = writeln!(
             code,
             "fn page_{number}() -> Result<(), Box<dyn std::error::Error>> {{"
         );
-        for (line, block) in &blocks {
+        for Block { line, source } in &blocks {
             let name = page.file_name().unwrap_or_default().to_string_lossy();
-            _ = writeln!(code, "{{\n// {name}, line {line}\n{block};");
+            _ = writeln!(code, "{{\n// {name}, line {line}\n{source};");
         }
         _ = writeln!(code, "Ok(()) {}\n}}", "}".repeat(blocks.len()));
     }
+
     let out = env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("Cargo sets OUT_DIR"))?;
     fs::write(Path::new(&out).join("pages.rs"), code)
 }
 
-/// Appends all Markdown files below `directory`.
 fn find_pages(directory: &Path, pages: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -52,8 +54,13 @@ fn find_pages(directory: &Path, pages: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// The code blocks that are marked as Rust, each with the number of its first line.
-fn rust_blocks(page: &str) -> Vec<(usize, String)> {
+struct Block {
+    /// The 1-based line number at which the code starts.
+    line: usize,
+    source: String,
+}
+
+fn rust_blocks(page: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut lines = page.lines().enumerate();
     while let Some((number, line)) = lines.next() {
@@ -66,7 +73,10 @@ fn rust_blocks(page: &str) -> Vec<(usize, String)> {
             .take_while(|line| !line.starts_with("```"))
             .collect();
         if language == "rust" {
-            blocks.push((number + 2, block.join("\n")));
+            blocks.push(Block {
+                line: number + 2,
+                source: block.join("\n"),
+            });
         }
     }
     blocks

@@ -1,5 +1,4 @@
-//! Disks that are small enough for a test to fill. They are in-memory file systems that only the
-//! processes of one test see.
+//! Disks small enough for a test to fill: tmpfs mounts visible only to that test's processes.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -9,49 +8,58 @@ use std::process::{Command, Stdio};
 
 use crate::Process;
 
-/// File systems in a mount namespace, which a process of its own keeps alive. They are removed when
-/// this value is dropped.
+/// File systems in a private mount namespace, which is destroyed on drop.
 #[derive(Debug)]
 pub struct Disks {
+    /// Keeps the namespace alive.
     keeper: Process,
-    has_users: bool,
+    user: User,
+}
+
+/// The identity under which the file systems are mounted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum User {
+    /// Root in a new user namespace, which may mount even if the current user may not.
+    MappedRoot,
+    Current,
 }
 
 impl Disks {
-    /// Creates a namespace without any file system. Returns `None` if the system does not permit
-    /// mounts, and the test is [skipped](prerequisites).
+    /// Creates the namespace. If mounting isn't permitted, reports the test as
+    /// [skipped](prerequisites) and returns `None`.
     pub fn new() -> Option<Self> {
-        // Without the permission to mount, a process still has it as root of a new user namespace.
-        let found = [true, false].into_iter().find_map(|has_users| {
-            let mut command = Command::new("unshare");
-            if has_users {
-                command.args(["--user", "--map-root-user"]);
-            }
-            command.args(["--mount", "sh", "-c", "echo ready; exec cat"]);
-            let mut keeper = Process::spawn(
-                command
-                    .stdin(Stdio::piped())
-                    .stdout(Stdio::piped())
-                    .stderr(Stdio::null()),
-            )
-            .ok()?;
-            let mut line = String::new();
-            _ = BufReader::new(keeper.take_stdout()?).read_line(&mut line);
-            let disks = Self { keeper, has_users };
-            let probe = crate::fresh_directory();
-            let works = line == "ready\n"
-                && fs::create_dir(&probe).is_ok()
-                && disks.try_mount(&probe, 1 << 20);
-            _ = fs::remove_dir(&probe);
-            works.then_some(disks)
-        });
-        prerequisites::check(
-            "mounts",
-            found.ok_or("the system permits none, not even in a new user namespace"),
-        )
+        let disks = Self::try_new(User::MappedRoot)
+            .or_else(|| Self::try_new(User::Current))
+            .ok_or("mounting is not permitted, even in a new user namespace");
+        prerequisites::check("mounts", disks)
     }
 
-    /// Mounts an empty file system of `bytes` bytes on a directory, which is created if necessary.
+    fn try_new(user: User) -> Option<Self> {
+        let mut command = Command::new("unshare");
+        if user == User::MappedRoot {
+            command.args(["--user", "--map-root-user"]);
+        }
+        command
+            .args(["--mount", "sh", "-c", "echo ready; exec cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
+
+        let mut keeper = Process::spawn(&mut command).ok()?;
+        let mut line = String::new();
+        _ = BufReader::new(keeper.take_stdout()?).read_line(&mut line);
+        if line != "ready\n" {
+            return None;
+        }
+
+        let disks = Self { keeper, user };
+        let probe = crate::fresh_directory();
+        let can_mount = fs::create_dir(&probe).is_ok() && disks.try_mount(&probe, 1 << 20);
+        _ = fs::remove_dir(&probe);
+        if can_mount { Some(disks) } else { None }
+    }
+
+    /// Mounts an empty file system of size `bytes`, creating the mount point if necessary.
     ///
     /// # Panics
     /// If the mount fails.
@@ -68,7 +76,7 @@ impl Disks {
     }
 
     fn try_mount(&self, at: &Path, bytes: usize) -> bool {
-        // A real disk belongs to its owner, but a tmpfs is open to all users by default.
+        // Unlike a real disk, a tmpfs is world-writable by default.
         let options = format!("size={bytes},mode=755");
         let arguments = ["mount", "-t", "tmpfs", "-o", &options, "tmpfs"].map(OsStr::new);
         let enter = self.enter();
@@ -82,10 +90,10 @@ impl Disks {
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// Returns the command prefix that runs a program in the namespace.
+    /// Returns the command prefix that enters the namespace.
     pub fn enter(&self) -> Vec<OsString> {
         let mut words: Vec<OsString> = vec!["nsenter".into(), "--mount".into()];
-        if self.has_users {
+        if self.user == User::MappedRoot {
             words.extend(["--user", "--preserve-credentials"].map(OsString::from));
         }
         words.extend([
@@ -96,7 +104,7 @@ impl Disks {
         words
     }
 
-    /// Path under which this process finds a file of the namespace.
+    /// Maps a path in the namespace to one that this process can open.
     pub fn inside(&self, path: &Path) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.keeper.pid()));
         root.join(path.strip_prefix("/").expect("the path is absolute"))
@@ -114,6 +122,7 @@ impl Disks {
             .append(true)
             .open(path)
             .expect("the file can be created");
+
         for chunk in [1 << 16, 1 << 12, 1] {
             loop {
                 match ballast.write(&vec![0; chunk]) {
@@ -125,40 +134,41 @@ impl Disks {
         }
     }
 
-    /// Fills a file system until only `bytes` are free, without ever going below that.
+    /// Fills a file system until exactly `bytes` are free, never dipping below that.
     ///
     /// # Panics
-    /// If the filler cannot be written.
+    /// If a write fails.
     #[track_caller]
     pub fn fill_except(&self, mounted: &Path, bytes: u64) {
-        let mut filler = File::options()
+        let mut ballast = File::options()
             .create(true)
             .append(true)
             .open(self.ballast(mounted))
             .expect("the file can be created");
+
         while let excess @ 1.. = self.available(mounted).saturating_sub(bytes) {
-            filler
+            ballast
                 .write_all(&vec![0; excess.min(1 << 20) as usize])
                 .expect("the disk has space");
         }
     }
 
-    /// Returns the free bytes of a file system.
+    /// Returns the free space in bytes.
     ///
     /// # Panics
-    /// If it does not exist.
+    /// If the file system does not exist.
     pub fn available(&self, mounted: &Path) -> u64 {
         hovercraft_platform::file::disk_space(&self.inside(mounted))
             .expect("the disk is mounted")
             .0
     }
 
-    /// Removes the file that filled the file system.
+    /// Frees the space taken by [`fill`](Self::fill) or [`fill_except`](Self::fill_except).
     ///
     /// # Panics
     /// If the file system was not filled.
     #[track_caller]
-    pub fn make_room(&self, mounted: &Path) {
+    pub fn remove_ballast(&self, mounted: &Path) {
         fs::remove_file(self.ballast(mounted)).expect("the disk was filled before");
     }
 

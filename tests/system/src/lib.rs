@@ -1,13 +1,14 @@
-//! Shared code of the system tests, which run whole clusters as a user does: the `hovercraft`
-//! program as real processes with real sockets.
+//! Harness for the system tests, which run clusters the way a user does: as real `hovercraft`
+//! processes with real sockets.
 //!
-//! Tests never sleep for a fixed time. They wait for an event (a line of output, the end of a
-//! process, a reply to a status request), with a deadline that only a hang reaches.
+//! Tests never sleep for a fixed time. They wait for an event, such as a line of output, a process
+//! exit or a status reply, with a deadline so generous that only a hang exceeds it.
 
 pub mod disks;
 pub mod load;
 pub mod nodes;
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -28,55 +29,30 @@ use serde_json::Value;
 
 pub use chaos::HANG;
 
-/// Path of the repository.
+/// Returns the repository root.
 pub fn root() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     root.canonicalize().expect("the repository exists")
 }
 
-/// Path of the `hovercraft` program, built from the current sources.
+/// Returns the path of the `hovercraft` binary, built from the current sources.
 pub fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        // A test is <target>/<profile>/deps/<test>, and `chaos` is <target>/<profile>/chaos.
-        let own = std::env::current_exe().expect("the path of this program is known");
-        let folder = own.parent().expect("a program is in a directory");
-        let is_test = folder.file_name() == Some(OsStr::new("deps"));
-        let profile = if is_test {
+        // Tests live in <target>/<profile>/deps, and `chaos` in <target>/<profile>.
+        let current = std::env::current_exe().expect("the path of this executable is known");
+        let folder = current.parent().expect("an executable is in a directory");
+        let profile = if folder.file_name() == Some(OsStr::new("deps")) {
             folder
                 .parent()
                 .expect("cargo puts tests into <profile>/deps")
         } else {
+            // Unlike `cargo test`, `cargo run --bin chaos` doesn't build the other binaries.
+            build_program(folder);
             folder
         };
+
         let program = profile.join("hovercraft-under-test");
-        // `cargo test` has built it together with the test. `cargo run --bin chaos` builds only
-        // `chaos`.
-        if !is_test {
-            let mut build =
-                Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-            build.args([
-                "build",
-                "--quiet",
-                "-p",
-                "system-tests",
-                "--bin",
-                "hovercraft-under-test",
-            ]);
-            if profile.file_name() == Some(OsStr::new("release")) {
-                build.arg("--release");
-            }
-            let target = profile
-                .parent()
-                .expect("the profile is in the target directory");
-            build
-                .env("CARGO_TARGET_DIR", target)
-                .current_dir(env!("CARGO_MANIFEST_DIR"));
-            assert!(
-                build.status().expect("cargo runs").success(),
-                "the hovercraft program does not build"
-            );
-        }
         assert!(
             program.is_file(),
             "{} is missing; run the tests with `cargo test`",
@@ -86,38 +62,58 @@ pub fn program() -> &'static Path {
     })
 }
 
-/// Runs the program until it ends.
+fn build_program(profile: &Path) {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let target = profile
+        .parent()
+        .expect("the profile is in the target directory");
+
+    let mut build = Command::new(cargo);
+    build
+        .args(["build", "--quiet", "-p", "system-tests"])
+        .args(["--bin", "hovercraft-under-test"])
+        .env("CARGO_TARGET_DIR", target)
+        .current_dir(env!("CARGO_MANIFEST_DIR"));
+    if profile.file_name() == Some(OsStr::new("release")) {
+        build.arg("--release");
+    }
+
+    let status = build.status().expect("cargo runs");
+    assert!(status.success(), "failed to build the hovercraft binary");
+}
+
+/// Runs `hovercraft` to completion.
 pub fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
     run_with_input(args, b"")
 }
 
-/// Runs the `lab` binary until it ends. It has the project's own swarm and benchmarks.
+/// Runs `lab`, the binary with the project's own swarm and benchmarks, to completion.
 pub fn run_lab<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
     let mut command = Command::new(program().with_file_name("lab-under-test"));
     command.args(args);
     finish(command, b"")
 }
 
-/// Path of the program `book`, whose service is that of a new project.
+/// Returns the path of `book`, the binary built from the project template.
 pub fn book() -> PathBuf {
     program().with_file_name("book")
 }
 
-/// Runs the program `book` until it ends, with its own directory for temporary files.
+/// Runs `book` to completion with `TMPDIR` set to `temporary`.
 pub fn run_book<S: AsRef<OsStr>>(temporary: &Path, args: impl IntoIterator<Item = S>) -> Finished {
     let mut command = Command::new(book());
     command.args(args).env("TMPDIR", temporary);
     finish(command, b"")
 }
 
-/// Runs the program until it ends, with its own directory for temporary files.
+/// Runs `hovercraft` to completion with `TMPDIR` set to `temporary`.
 pub fn run_in<S: AsRef<OsStr>>(temporary: &Path, args: impl IntoIterator<Item = S>) -> Finished {
     let mut command = Command::new(program());
     command.args(args).env("TMPDIR", temporary);
     finish(command, b"")
 }
 
-/// Runs the program until it ends, with `input` on its standard input.
+/// Runs `hovercraft` to completion with `input` on stdin.
 pub fn run_with_input<S: AsRef<OsStr>>(
     args: impl IntoIterator<Item = S>,
     input: &[u8],
@@ -127,26 +123,26 @@ pub fn run_with_input<S: AsRef<OsStr>>(
     finish(command, input)
 }
 
-/// Runs a command until it ends, with `input` on its standard input.
+/// Runs a command to completion with `input` on stdin.
 pub fn finish(mut command: Command, input: &[u8]) -> Finished {
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the program can be started");
+    let mut child = command.spawn().expect("the process can be started");
     let guard = HangGuard::new(child.id());
-    // If the program fails before it has read everything, its own error says more than a broken
-    // pipe.
+
+    // If the child fails before reading everything, its own error is more useful than EPIPE.
     _ = std::io::Write::write_all(&mut child.stdin.take().expect("the stream is piped"), input);
     let output = child.wait_with_output().expect("the output can be read");
     drop(guard);
     Finished::new(output)
 }
 
-/// Result of a program that has ended.
+/// The exit code and output of a process.
 #[derive(Debug)]
 pub struct Finished {
-    /// Exit code; `None` if a signal ended the program.
+    /// The exit code, or `None` if the process was killed by a signal.
     pub code: Option<i32>,
     /// Standard output.
     pub stdout: String,
@@ -164,14 +160,14 @@ impl Finished {
         }
     }
 
-    /// Standard output without the last newline. Asserts that the program succeeded.
+    /// Asserts success, and returns stdout without trailing newlines.
     #[track_caller]
     pub fn good(&self) -> &str {
         assert_eq!(self.code, Some(0), "{self:?}");
         self.stdout.trim_end_matches('\n')
     }
 
-    /// Standard output as JSON. Asserts that the program succeeded.
+    /// Asserts success, and parses stdout as JSON.
     ///
     /// # Panics
     /// If the output is not a single JSON object.
@@ -180,7 +176,7 @@ impl Finished {
         serde_json::from_str(self.good()).expect("the output is one JSON object")
     }
 
-    /// Standard error. Asserts that the program ended with this exit code and did not panic.
+    /// Asserts that the process exited with `code` and didn't panic, and returns stderr.
     #[track_caller]
     pub fn bad(&self, code: i32) -> &str {
         assert_eq!(self.code, Some(code), "{self:?}");
@@ -189,7 +185,7 @@ impl Finished {
     }
 }
 
-/// Kills a process that does not end within [`HANG`].
+/// Kills a process unless dropped within [`HANG`].
 struct HangGuard {
     _done: mpsc::Sender<()>,
 }
@@ -199,7 +195,7 @@ impl HangGuard {
         let (done, watched) = mpsc::channel::<()>();
         std::thread::spawn(move || {
             if watched.recv_timeout(HANG) == Err(mpsc::RecvTimeoutError::Timeout) {
-                eprintln!("process {pid} has not ended after {HANG:?} and is killed");
+                eprintln!("process {pid} is still running after {HANG:?}; killing it");
                 signal(pid, libc::SIGKILL);
             }
         });
@@ -209,17 +205,18 @@ impl HangGuard {
 
 /// Sends a signal. Returns false if there is no such process.
 pub fn signal(pid: u32, signal: libc::c_int) -> bool {
-    // SAFETY: the call takes two numbers.
+    // SAFETY: `kill` takes no pointers.
     unsafe { libc::kill(pid as libc::pid_t, signal) == 0 }
 }
 
-/// Whether there is such a process.
+/// Returns whether the process is still running.
 pub fn alive(pid: u32) -> bool {
-    // Its sockets and locks exist until the last thread has ended.
+    // Sockets and locks are only released once the last thread has exited.
     if std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
         return true;
     }
-    // A zombie, which has ended but was not waited for, does not count.
+
+    // Zombies don't count.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')')
         .next()
@@ -227,18 +224,19 @@ pub fn alive(pid: u32) -> bool {
         .is_some_and(|state| !"ZX".contains(state))
 }
 
-/// Checks a condition repeatedly until it holds.
+/// Polls a condition until it holds.
 ///
 /// # Panics
 /// If the condition does not hold within [`HANG`].
 #[track_caller]
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let clock = Clock::new();
-    // Nothing arrives on this socket: its read timeout serves as a timer.
+    // Nothing ever arrives on this socket; its read timeout paces the loop.
     let pace = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket can be opened");
     pace.set_read_timeout(Some(Duration::from_millis(5)))
         .expect("the timeout is valid");
-    while !is_so() {
+
+    while !condition() {
         assert!(
             clock.now() < Instant::ZERO + HANG,
             "timed out after {HANG:?} waiting until {what}"
@@ -247,20 +245,25 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Returns a long `--timeout`, unless `args` has one. A busy machine can exceed the defaults.
+/// Returns a generous `--timeout` unless `args` has one, as a busy machine can exceed the defaults.
 fn long_timeout(args: &[&str]) -> Option<&'static OsStr> {
-    (!args.contains(&"--timeout")).then_some(OsStr::new("--timeout=30"))
+    if args.contains(&"--timeout") {
+        return None;
+    }
+    Some(OsStr::new("--timeout=30"))
 }
 
-/// Output of `hovercraft status --json`. `processes` has the id and process id of each node.
+/// Runs `hovercraft status --json`. `pids` maps node ids to process ids.
 ///
-/// A dead node costs the whole timeout, so only a running node gets a second, longer one.
-fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
+/// Waiting for a dead node takes the whole timeout, so we only retry with a longer one if a running
+/// node didn't answer.
+fn status_of(config: &Path, pids: &BTreeMap<u16, u32>) -> Value {
     let config = config.to_str().expect("the path is valid UTF-8");
     let ask = |timeout: &str| -> Value {
         let finished = run(["status", "--json", "--timeout", timeout, "--config", config]);
         serde_json::from_str(&finished.stdout).expect("`status` prints JSON")
     };
+
     let status = ask("1");
     let nodes = items(&status["nodes"]);
     let has_answered = |id: u16| {
@@ -268,13 +271,13 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
             .iter()
             .any(|node| node["node"] == id && node["reachable"] == true)
     };
-    let is_complete = processes
+    let is_complete = pids
         .iter()
-        .all(|&(id, pid)| has_answered(id) || !alive(pid));
+        .all(|(&id, &pid)| has_answered(id) || !alive(pid));
     if is_complete { status } else { ask("5") }
 }
 
-/// Repeats `status` until it shows a leader and the members, which an election can delay.
+/// Polls `status` until it reports a leader and the members, which may take an election.
 fn with_members(status: impl Fn() -> Value) -> Value {
     let mut last = Value::Null;
     until("`status` shows a leader and the members", || {
@@ -284,28 +287,23 @@ fn with_members(status: impl Fn() -> Value) -> Value {
     last
 }
 
-/// Whether multicast works on the loopback interface. If not, the test is [skipped](prerequisites).
+/// Probes multicast on loopback, and reports the test as [skipped](prerequisites) if it fails.
 pub fn multicast_works() -> bool {
     let group = Group::Multicast {
         address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
-    prerequisites::check(
-        "multicast",
-        hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT),
-    )
-    .is_some()
+    let probe = hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT);
+    prerequisites::check("multicast", probe).is_some()
 }
 
-/// Configuration of a cluster on this machine, on ports that are free now.
+/// Returns the configuration for a local cluster on currently free ports.
 pub fn local_config(nodes: usize) -> ClusterConfig {
-    ClusterConfig::local(
-        nodes,
-        &LocalPorts::free(nodes).expect("there are free ports"),
-    )
+    let ports = LocalPorts::free(nodes).expect("there are free ports");
+    ClusterConfig::local(nodes, &ports)
 }
 
-/// Like [`local_config`], for a cluster that needs no multicast.
+/// Like [`local_config`], but without multicast.
 pub fn unicast_config(nodes: usize) -> ClusterConfig {
     ClusterConfig {
         fan_out: FanOut::Unicast,
@@ -313,16 +311,15 @@ pub fn unicast_config(nodes: usize) -> ClusterConfig {
     }
 }
 
-/// Items of a JSON list.
+/// Returns the elements of a JSON array.
 ///
 /// # Panics
-/// If the value is no list.
+/// If the value is not an array.
 #[track_caller]
 pub fn items(list: &Value) -> &Vec<Value> {
     list.as_array().expect("the value is a list")
 }
 
-/// Runs `hovercraft cluster` with a configuration file.
 fn run_cluster(config: &Path, args: &[&str]) -> Finished {
     let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
     all.extend(args.iter().map(OsStr::new));
@@ -331,14 +328,14 @@ fn run_cluster(config: &Path, args: &[&str]) -> Finished {
     run(all)
 }
 
-/// A directory name that no other test uses.
+/// Returns a unique temporary path, without creating the directory.
 pub fn fresh_directory() -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     std::env::temp_dir().join(format!("hovercraft-test-{}-{count}", std::process::id()))
 }
 
-/// A directory for the files of a test. It is removed with its content when dropped.
+/// A temporary directory that is deleted on drop.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
@@ -354,7 +351,7 @@ impl Scratch {
         scratch
     }
 
-    /// Path of a file with this name in the directory.
+    /// Returns the path of `name` in this directory.
     ///
     /// # Panics
     /// If the path is not valid UTF-8.
@@ -373,15 +370,15 @@ impl Drop for Scratch {
     }
 }
 
-/// A running `hovercraft up` that is ready. Dropping it kills the process and all its nodes.
+/// A cluster started with `hovercraft up`. Dropping it kills `up` and all its nodes.
 #[derive(Debug)]
 pub struct Up {
     child: Process,
     lines: Receiver<String>,
     stderr: Option<std::thread::JoinHandle<String>>,
-    /// Directory for its files.
+    /// The directory that holds the cluster's files.
     pub directory: PathBuf,
-    /// The line that it printed when it was ready.
+    /// The JSON line that `up` printed once the cluster was ready.
     pub ready: Value,
 }
 
@@ -408,8 +405,8 @@ impl Up {
         Self::spawn(command, directory)
     }
 
-    /// Starts three nodes that keep their leader on a busy machine. Their first election takes
-    /// seconds.
+    /// Starts three nodes whose timeouts are long enough to keep their leader on a busy machine.
+    /// The first election takes seconds.
     ///
     /// # Panics
     /// If the cluster does not become ready.
@@ -421,6 +418,7 @@ impl Up {
             config.fan_out = FanOut::Unicast;
         }
         config.timing.tolerate_stalls();
+
         let scratch = Scratch::new();
         let path = scratch.path("cluster.toml");
         std::fs::write(&path, config.to_toml()).expect("the file can be written");
@@ -429,7 +427,7 @@ impl Up {
         up
     }
 
-    /// Starts a cluster without options, with `temporary` as the directory for temporary files.
+    /// Starts a cluster with default options and `TMPDIR` set to `temporary`.
     #[track_caller]
     pub fn start_in(temporary: &Path) -> Self {
         // SAFETY: the call has no preconditions and cannot fail.
@@ -449,7 +447,9 @@ impl Up {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut child = Process::spawn(&mut command).expect("the program can be started");
+
+        let mut child = Process::spawn(&mut command).expect("the process can be started");
+
         let (sender, lines) = mpsc::channel();
         let stdout = BufReader::new(child.take_stdout().expect("the stream is piped"));
         std::thread::spawn(move || {
@@ -457,12 +457,14 @@ impl Up {
                 _ = sender.send(line);
             }
         });
+
         let mut stderr = child.take_stderr().expect("the stream is piped");
         let stderr = std::thread::spawn(move || {
             let mut text = String::new();
             _ = stderr.read_to_string(&mut text);
             text
         });
+
         let mut up = Self {
             child,
             lines,
@@ -483,12 +485,12 @@ impl Up {
         up
     }
 
-    /// Path of its configuration file.
+    /// Returns the path of the configuration file.
     pub fn config_path(&self) -> PathBuf {
         self.directory.join("default.toml")
     }
 
-    /// Its configuration.
+    /// Loads the configuration.
     ///
     /// # Panics
     /// If the file cannot be read.
@@ -496,7 +498,7 @@ impl Up {
         ClusterConfig::load(self.config_path()).expect("`up` writes a valid configuration")
     }
 
-    /// Ids of its nodes.
+    /// Returns the node ids.
     pub fn ids(&self) -> Vec<u16> {
         let nodes = items(&self.ready["nodes"]);
         nodes
@@ -505,7 +507,7 @@ impl Up {
             .collect()
     }
 
-    /// Process id of a node.
+    /// Returns a node's process id.
     ///
     /// # Panics
     /// If there is no such node.
@@ -518,15 +520,15 @@ impl Up {
         node["pid"].as_u64().expect("`pid` is a number") as u32
     }
 
-    /// Kills a node with SIGKILL, and returns when its process has ended.
+    /// Kills a node with SIGKILL and waits for it to exit.
     #[track_caller]
     pub fn kill(&self, id: u16) {
         let pid = self.pid(id);
-        assert!(signal(pid, libc::SIGKILL), "node {id} does not run");
-        until("the node has ended", || !alive(pid));
+        assert!(signal(pid, libc::SIGKILL), "node {id} is not running");
+        until("the node has exited", || !alive(pid));
     }
 
-    /// Returns the command that starts a node again, for [`Process::spawn`]. `up` never does that.
+    /// Returns a command for [`Process::spawn`] that restarts a node, which `up` itself never does.
     pub fn node_command(&self, id: u16) -> Command {
         let mut command = Command::new(program());
         command.args(Role::Node(id).arguments(&self.config_path()));
@@ -544,19 +546,19 @@ impl Up {
         self.kv(&["set", key, value]).good();
     }
 
-    /// Output of `hovercraft kv get`, which must succeed.
+    /// Runs `hovercraft kv get`, which must succeed, and returns its output.
     #[track_caller]
     pub fn get(&self, key: &str) -> String {
         self.kv(&["get", key]).good().to_owned()
     }
 
-    /// Output of `hovercraft kv incr`, which must succeed.
+    /// Runs `hovercraft kv incr`, which must succeed, and returns its output.
     #[track_caller]
     pub fn incr(&self, key: &str) -> String {
         self.kv(&["incr", key]).good().to_owned()
     }
 
-    /// Runs `hovercraft kv` with `input` on its standard input.
+    /// Runs `hovercraft kv` with `input` on stdin.
     pub fn kv_with_input(&self, args: &[&str], input: &[u8]) -> Finished {
         let config = self.config_path();
         let mut all: Vec<&OsStr> = vec!["kv".as_ref(), "--config".as_ref(), config.as_os_str()];
@@ -570,22 +572,22 @@ impl Up {
         run_cluster(&self.config_path(), args)
     }
 
-    /// Output of `hovercraft status --json`.
+    /// Runs `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let processes: Vec<_> = self
+        let pids = self
             .ids()
             .into_iter()
             .map(|id| (id, self.pid(id)))
             .collect();
-        status_of(&self.config_path(), &processes)
+        status_of(&self.config_path(), &pids)
     }
 
-    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
+    /// Polls [`status`](Self::status) until it reports a leader and the members.
     pub fn members(&self) -> Value {
         with_members(|| self.status())
     }
 
-    /// Id of the leader. Waits until there is one.
+    /// Waits for a leader and returns its id.
     pub fn leader(&self) -> u16 {
         let mut leader = None;
         until("there is a leader", || {
@@ -595,20 +597,20 @@ impl Up {
         leader.expect("the loop ends with a leader") as u16
     }
 
-    /// Process id of `up` itself.
+    /// Returns the process id of `up` itself.
     pub fn own_pid(&self) -> u32 {
         self.child.pid()
     }
 
-    /// Waits until `up` has ended. Returns its exit status and its standard error.
-    pub fn ended(mut self) -> (ExitStatus, String) {
+    /// Waits for `up` to exit, and returns its exit status and stderr.
+    pub fn wait_for_exit(mut self) -> (ExitStatus, String) {
         let guard = HangGuard::new(self.child.pid());
         let status = self.child.wait().expect("the process can be waited for");
         drop(guard);
         (status, self.stderr_text())
     }
 
-    /// Lines printed after the ready line.
+    /// Drains the lines printed since the ready line.
     pub fn more_lines(&self) -> Vec<String> {
         self.lines.try_iter().collect()
     }
@@ -627,7 +629,7 @@ impl Drop for Up {
     }
 }
 
-/// Counter of a node in the output of `status --json`; 0 if it is missing.
+/// Looks up a node's counter in the output of `status --json`, defaulting to 0.
 pub fn counter(status: &Value, id: u16, name: &str) -> u64 {
     let nodes = items(&status["nodes"]);
     let node = nodes

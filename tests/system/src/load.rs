@@ -1,6 +1,7 @@
-//! Clients that put the load of `demo` on the key-value store. No operation may fail, and the
-//! history must be linearizable. At the end, all keys are read once more, so a missing acknowledged
-//! write is always found.
+//! Clients that run the `demo` workload against the key-value store.
+//!
+//! Every operation must succeed and the history must be linearizable. All keys are read back at the
+//! end, so a lost acknowledged write is always detected.
 
 use std::sync::Arc;
 
@@ -11,29 +12,28 @@ use r2p2_udp::Clock;
 
 use crate::until;
 
-/// Maximum mean rate of a client, in operations per second. Unlimited clients use up all
-/// processors. Then a restarted node has no time left to catch up, and other tests stall.
+/// Limit on each client's mean rate, in operations per second. Unthrottled clients would saturate
+/// the CPUs, so that restarted nodes can't catch up and other tests stall.
 const RATE_MAX: f64 = 500.0;
 
-/// Running clients.
+/// A set of running clients.
 pub struct Load {
     clients: Clients,
     requests: Arc<dyn CheckedLoad>,
 }
 
 impl Load {
-    /// Starts clients with one operation in flight each. `options` has their initial knowledge of
-    /// the group.
+    /// Starts rate-limited clients with one operation in flight each.
     pub fn start(options: &ClientOptions, clients: u64) -> Self {
         Self::pipelined(options, clients, 1)
     }
 
-    /// Starts clients with up to `in_flight` operations in flight each, at a limited rate.
+    /// Starts rate-limited clients with up to `in_flight` operations in flight each.
     pub fn pipelined(options: &ClientOptions, clients: u64, in_flight: usize) -> Self {
         Self::with_rate(options, clients, in_flight, RATE_MAX)
     }
 
-    /// Starts clients that have `in_flight` operations in flight at every moment.
+    /// Starts unthrottled clients that always keep `in_flight` operations in flight.
     pub fn saturating(options: &ClientOptions, clients: u64, in_flight: usize) -> Self {
         Self::with_rate(options, clients, in_flight, f64::MAX)
     }
@@ -49,12 +49,13 @@ impl Load {
                 cas: 8,
                 del: 2,
             },
-            // With few keys, a stale read during a failover is likely to meet a write.
+            // Few keys make it likely that a stale read during failover overlaps a write.
             registers: (clients as usize * in_flight / 4).max(2),
             operations_per_key: 400,
             short_lived_keys: 0,
             long_value_percent: 0,
         }));
+
         let options = options.clone();
         let mut clients = Clients::start(Plan {
             clock: Clock::new(),
@@ -71,7 +72,7 @@ impl Load {
         Self { clients, requests }
     }
 
-    /// Waits until every client has received `more` further replies.
+    /// Waits until every client has received another `more` replies.
     #[track_caller]
     pub fn answered(&self, more: u64) {
         let before = self.clients.answered();
@@ -84,13 +85,13 @@ impl Load {
         });
     }
 
-    /// Number of answered operations so far.
+    /// Returns the number of operations answered so far.
     pub fn total(&self) -> u64 {
         self.clients.total()
     }
 
-    /// Stops the clients, reads all keys once more, and checks the history. Returns the number of
-    /// operations, and the lowest membership epoch that a client knows.
+    /// Stops the clients, reads back all keys and checks the history. Returns the number of
+    /// operations and the lowest membership epoch known to any client.
     ///
     /// # Panics
     /// If an operation failed or the history is not linearizable.
@@ -108,6 +109,7 @@ impl Load {
             unanswered.is_none() && errors.is_empty(),
             "operations failed: {outcomes:?} {unanswered:?} {errors:?}"
         );
+
         let judgement = self.clients.judge(&*self.requests, history);
         assert!(judgement.passed(), "{judgement:?}");
         (self.total(), epochs.into_iter().min().unwrap_or(0))

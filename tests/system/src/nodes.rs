@@ -1,5 +1,4 @@
-//! Node processes that share a configuration. Each one can be started, killed and stopped
-//! separately.
+//! Node processes that share a configuration but are started, stopped and killed individually.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,26 +14,27 @@ use serde_json::Value;
 
 use crate::{Finished, fresh_directory, items, program, run, run_cluster, status_of, until};
 
-/// Node processes. Dropping this value kills them.
+/// The node processes of a cluster, which are killed on drop.
 #[derive(Debug)]
 pub struct Nodes {
-    /// Common configuration. Only the directory for data may differ between nodes.
+    /// The shared configuration. Only the data directory may differ between nodes.
     pub config: ClusterConfig,
     directory: PathBuf,
     running: BTreeMap<u16, Process>,
-    /// Whether `cluster init` has run. It runs by itself when all first members are started.
-    has_begun: bool,
+    /// Suppresses the automatic `cluster init` that runs once all initial members have started.
+    is_initialized: bool,
 }
 
 impl Nodes {
-    /// Writes the configuration; no node runs yet. Durable nodes keep their data in a directory of
-    /// this test, unless `config` names another one.
+    /// Writes the configuration without starting any nodes. Unless `config` sets a data directory,
+    /// durable nodes use a temporary one.
     ///
     /// # Panics
     /// If the files cannot be written or the configuration is invalid.
     pub fn new(mut config: ClusterConfig) -> Self {
         let directory = fresh_directory();
         fs::create_dir(&directory).expect("the directory can be created");
+
         config.runtime_dir = Some(directory.join("run"));
         if config.durability.is_some() {
             config
@@ -47,22 +47,23 @@ impl Nodes {
             config.key_file = Some(key);
         }
         config.validate().expect("the configuration is valid");
+
         let nodes = Self {
             config,
             directory,
             running: BTreeMap::new(),
-            has_begun: false,
+            is_initialized: false,
         };
         fs::write(nodes.path(), nodes.config.to_toml()).expect("the file can be written");
         nodes
     }
 
-    /// Path of the configuration file.
+    /// Returns the path of the configuration file.
     pub fn path(&self) -> PathBuf {
         self.directory.join("cluster.toml")
     }
 
-    /// Directory for all files of this cluster.
+    /// Returns the directory that holds the cluster's files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -73,7 +74,7 @@ impl Nodes {
         self.start_by(id, &[], &self.path());
     }
 
-    /// Starts these nodes, one after the other.
+    /// Starts the given nodes in order.
     #[track_caller]
     pub fn start_each(&mut self, ids: impl IntoIterator<Item = u16>) {
         for id in ids {
@@ -81,22 +82,21 @@ impl Nodes {
         }
     }
 
-    /// Starts a node with further options, such as `--join`.
+    /// Starts a node with extra options, such as `--join`.
     #[track_caller]
     pub fn start_with_options(&mut self, id: u16, options: &str) {
-        self.launch(
-            id,
-            node_command(id, &[], &self.path()).args(options.split(' ')),
-        );
+        let mut command = node_command(id, &[], &self.path());
+        command.args(options.split(' '));
+        self.launch(id, &mut command);
     }
 
-    /// Starts a node with a command prefix and its own configuration file.
+    /// Starts a node under a wrapper command, with its own configuration file.
     #[track_caller]
     pub fn start_by(&mut self, id: u16, wrapper: &[OsString], config: &Path) {
         self.launch(id, &mut node_command(id, wrapper, config));
     }
 
-    /// Starts a node of another program. `command` names the executable, and gets the arguments.
+    /// Starts a node from another binary, by appending the node's arguments to `command`.
     #[track_caller]
     pub fn start_program(&mut self, id: u16, mut command: Command, options: &[&str]) {
         command
@@ -106,50 +106,53 @@ impl Nodes {
         self.launch(id, &mut command);
     }
 
-    /// Starts the process of a node with a complete command, such as that of an application that
-    /// embeds it.
+    /// Starts a node from a complete command line, such as that of an application that embeds it.
     #[track_caller]
     pub fn launch(&mut self, id: u16, command: &mut Command) {
-        assert!(!self.is_running(id), "node {id} runs already");
+        assert!(!self.is_running(id), "node {id} is already running");
+
         let node = Process::launch(Role::Node(id), command, &self.directory);
         self.running
             .insert(id, node.expect("the process can be started"));
-        self.begin_if_complete();
+        self.init_if_all_started();
     }
 
-    /// Runs `cluster init` with these arguments, in place of the one that runs by itself.
+    /// Runs `cluster init` with these arguments, and disables the automatic one.
     pub fn init(&mut self, arguments: &[&str]) -> Finished {
-        self.has_begun = true;
+        self.is_initialized = true;
         self.cluster(&[&["init"], arguments].concat())
     }
 
-    /// Leaves `cluster init` to the test.
+    /// Disables the automatic `cluster init`.
     #[must_use]
     pub fn without_init(mut self) -> Self {
-        self.has_begun = true;
+        self.is_initialized = true;
         self
     }
 
-    /// Begins the cluster when its first members run for the first time, unless one of them fails.
-    fn begin_if_complete(&mut self) {
-        let first: Vec<u16> = self
+    /// Runs `cluster init` the first time that all initial members are running. Skips it if one of
+    /// them exits.
+    fn init_if_all_started(&mut self) {
+        let initial_members: Vec<u16> = self
             .config
             .nodes
             .iter()
             .filter(|entry| !entry.join)
             .map(|entry| entry.id)
             .collect();
-        until("the cluster has begun", || {
-            self.has_begun || !first.iter().all(|id| self.is_running(*id)) || {
-                let init = self.cluster(&["init", "--timeout", "1"]);
-                self.has_begun = init.code == Some(0) || init.stderr.contains("has begun already");
-                self.has_begun
+
+        until("the cluster is initialized", || {
+            if self.is_initialized || !initial_members.iter().all(|id| self.is_running(*id)) {
+                return true;
             }
+
+            let init = self.cluster(&["init", "--timeout", "1"]);
+            self.is_initialized = init.code == Some(0) || init.stderr.contains("already exists");
+            self.is_initialized
         });
     }
 
-    /// Starts a node with its standard error connected to `log`. `level` is the value of
-    /// `RUST_LOG`.
+    /// Starts a node with stderr redirected to `log` and `RUST_LOG` set to `level`.
     #[track_caller]
     pub fn start_with(
         &mut self,
@@ -165,87 +168,86 @@ impl Nodes {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        self.running.insert(
-            id,
-            Process::spawn(&mut command).expect("the process can be started"),
-        );
-        self.begin_if_complete();
+
+        let node = Process::spawn(&mut command).expect("the process can be started");
+        self.running.insert(id, node);
+        self.init_if_all_started();
     }
 
-    /// Complete log of a node.
+    /// Returns everything that a node has logged.
     pub fn log(&self, id: u16) -> String {
         fs::read_to_string(Role::Node(id).log(&self.directory)).unwrap_or_default()
     }
 
-    /// Whether the process of this node runs.
+    /// Returns whether a node's process is running.
     pub fn is_running(&mut self, id: u16) -> bool {
         self.running
             .get_mut(&id)
             .is_some_and(|node| node.status().is_none())
     }
 
-    /// Kills all nodes at once with SIGKILL, and returns when they have ended.
+    /// Kills all nodes simultaneously with SIGKILL and waits for them to exit.
     pub fn kill_all(&mut self) {
-        self.running
-            .values()
-            .for_each(|node| _ = node.signal(libc::SIGKILL));
+        for node in self.running.values() {
+            node.signal(libc::SIGKILL);
+        }
         self.running.clear();
     }
 
-    /// Sends a signal to the process of a node.
+    /// Sends a signal to a node.
     ///
     /// # Panics
-    /// If the node was not started or has ended.
+    /// If the node was never started or has exited.
     #[track_caller]
     pub fn signal(&self, id: u16, number: libc::c_int) {
-        assert!(self.running[&id].signal(number), "node {id} has ended");
+        assert!(self.running[&id].signal(number), "node {id} has exited");
     }
 
-    /// Stops a node with SIGTERM, and returns when it has ended successfully.
+    /// Stops a node with SIGTERM and waits for it to exit.
     ///
     /// # Panics
-    /// If the node does not run or ends with an error.
+    /// If the node isn't running or exits with an error.
     #[track_caller]
     pub fn stop(&mut self, id: u16) {
         self.signal(id, libc::SIGTERM);
-        assert_eq!(self.ended(id), Some(0), "{}", self.log(id));
+        assert_eq!(self.wait_for_exit(id), Some(0), "{}", self.log(id));
     }
 
-    /// Waits until a node has ended by itself. Returns its exit code.
+    /// Waits for a node to exit and returns its exit code.
     ///
     /// # Panics
-    /// If the node was not started or does not end.
+    /// If the node was never started or doesn't exit.
     #[track_caller]
-    pub fn ended(&mut self, id: u16) -> Option<i32> {
+    pub fn wait_for_exit(&mut self, id: u16) -> Option<i32> {
         let node = self.running.get_mut(&id).expect("the node was started");
-        until("the node has ended", || node.status().is_some());
+        until("the node has exited", || node.status().is_some());
         node.status()?.code()
     }
 
-    /// Runs `hovercraft cluster` with these arguments.
+    /// Runs `hovercraft cluster`.
     pub fn cluster(&self, arguments: &[&str]) -> Finished {
         run_cluster(&self.path(), arguments)
     }
 
-    /// Output of `hovercraft status --json`.
+    /// Runs `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let processes: Vec<_> = self
+        let pids = self
             .running
             .iter()
             .map(|(id, node)| (*id, node.pid()))
             .collect();
-        status_of(&self.path(), &processes)
+        status_of(&self.path(), &pids)
     }
 
-    /// Writes 6 MB to the same 100 keys of `kv`, so many times. A node keeps the last 64 MiB of its
-    /// journal.
+    /// Overwrites the same 100 `kv` keys (6 MB) `times` times. Note that a node retains the last 64
+    /// MiB of its WAL.
     #[track_caller]
     pub fn write_bulk(&self, times: usize) {
         let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 \
                     --duration 0.1 --warm-up 0 --attempts 1 --timeout 600 --config";
         let path = self.path();
         for _ in 0..times {
-            // A busy machine may fail the measurement, which still writes the records.
+            // The benchmark may fail on a busy machine, but it still writes the records.
             let finished = run(load.split_whitespace().chain(path.to_str()));
             assert_ne!(
                 finished.code,
@@ -256,7 +258,7 @@ impl Nodes {
         }
     }
 
-    /// Counter of a node; 0 if the node does not answer.
+    /// Returns a node's counter, or 0 if the node doesn't answer.
     pub fn counter(&self, id: u16, name: &str) -> u64 {
         let status = self.status();
         let nodes = items(&status["nodes"]);
@@ -265,14 +267,14 @@ impl Nodes {
             .unwrap_or(0)
     }
 
-    /// Index up to which a node has executed the log; `None` if it does not answer.
+    /// Returns a node's applied index, or `None` if it doesn't answer.
     pub fn applied(&self, id: u16) -> Option<u64> {
         let status = self.status();
         let nodes = items(&status["nodes"]);
         nodes.iter().find(|node| node["node"] == id)?["applied"].as_u64()
     }
 
-    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
+    /// Polls [`status`](Self::status) until it reports a leader and the members.
     ///
     /// # Panics
     /// If no leader answers.
@@ -280,7 +282,7 @@ impl Nodes {
         crate::with_members(|| self.status())
     }
 
-    /// Role of a node in the group; `None` if it is not a member.
+    /// Returns a node's role, or `None` if it isn't a member.
     pub fn role(&self, id: u16) -> Option<String> {
         let members = self.members();
         let all = items(&members["members"]);
@@ -288,19 +290,19 @@ impl Nodes {
         member["role"].as_str().map(str::to_owned)
     }
 
-    /// Removes a node from the group, and waits until its process has ended.
+    /// Removes a node from the group and waits for it to exit.
     #[track_caller]
     pub fn remove(&mut self, id: u16) {
         until("the leader accepts the removal", || {
             let removal = self.cluster(&["remove", &NodeId(id).to_string()]);
-            // The leader must refuse while the remaining voters stall for an election timeout.
+            // The leader rightly refuses if the other voters stall for an election timeout.
             assert!(
-                removal.code == Some(0) || removal.stderr.contains("which is no majority"),
+                removal.code == Some(0) || removal.stderr.contains("which is not a majority"),
                 "{removal:?}"
             );
             removal.code == Some(0)
         });
-        self.ended(id);
+        self.wait_for_exit(id);
     }
 }
 
@@ -312,7 +314,7 @@ fn node_command(id: u16, wrapper: &[OsString], config: &Path) -> Command {
     command
 }
 
-/// Node id of a member.
+/// Returns a member's node id.
 ///
 /// # Panics
 /// If the member has no id.

@@ -1,4 +1,4 @@
-//! `cargo lab bench aging`, for long enough to do each chore once.
+//! Runs `cargo lab bench aging` just long enough to do each maintenance task once.
 
 use system_tests::{Scratch, items, run_lab};
 
@@ -18,7 +18,7 @@ fn each_workload_survives_a_backup_a_restart_and_a_join() {
         let report: serde_json::Value =
             serde_json::from_str(&finished.stdout).expect(&finished.stderr);
 
-        // The check of the CPU time depends on the machine.
+        // The CPU check depends on the machine.
         for check in items(&report["results"]["checks"])
             .iter()
             .filter(|check| check["name"] != "cpu")
@@ -40,6 +40,7 @@ fn each_workload_survives_a_backup_a_restart_and_a_join() {
             );
         }
     }
+
     assert!(
         std::fs::read_to_string(format!("{out}/aging.svg"))
             .expect("the chart is written")

@@ -6,12 +6,12 @@ use hovercraft_config::Durability;
 use serde_json::json;
 use system_tests::{Scratch, Up, book, run, run_book, run_in, unicast_config};
 
-/// Writes the configuration of a durable cluster with this number of nodes, on other ports and with
-/// another data directory.
+/// Writes the configuration for a durable cluster with fresh ports and its own data directory.
 fn write_config(nodes: usize, data: &str, to: &str) {
     let mut config = unicast_config(nodes);
-    (config.group, config.durability, config.data_dir) =
-        (77, Some(Durability::Os), Some(data.into()));
+    config.group = 77;
+    config.durability = Some(Durability::Os);
+    config.data_dir = Some(data.into());
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }
 
@@ -33,6 +33,7 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
             old.kv(&["set", &format!("key-{n}"), &"x".repeat(n * 100)])
                 .good();
         }
+
         let leader = old.leader();
         let follower = old
             .ids()
@@ -62,6 +63,7 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
             "cluster", "restore", &backup, "--config", &toml, "--trust", "--id", "2",
         ]);
         assert!(again.bad(1).contains("already has data"), "{again:?}");
+
         let new = Up::start(&["--config", &toml]);
         assert_eq!(new.kv(&["get", "key-20"]).good().len(), 2000);
         assert_eq!(new.incr("visits"), "3");
@@ -83,9 +85,11 @@ fn a_damaged_backup_is_refused() {
     let old = Up::start(&["--fan-out", "unicast"]);
     old.kv(&["set", "key", &"x".repeat(20_000)]).good();
     old.cluster(&["backup", &backup]).good();
+
     let nowhere = old.cluster(&["backup", &scratch.path("other"), "--from", "9"]);
     assert!(nowhere.bad(1).contains("no such node"), "{nowhere:?}");
-    // Two backups at once would damage each other.
+
+    // Concurrent backups would corrupt each other.
     let running = std::fs::File::open(&backup).expect("the directory can be opened");
     running
         .try_lock()
@@ -96,11 +100,13 @@ fn a_damaged_backup_is_refused() {
         "{second:?}"
     );
     drop(running);
-    // The new cluster has a key of its own, so the old one has to be named.
+
+    // The new cluster has its own key, so the restore needs the old one.
     let key = scratch.path("old.key");
     std::fs::copy(old.directory.join("run/key"), &key).expect("the key can be copied");
     drop(old);
     write_config(3, &data, &toml);
+
     let empty = run([
         "cluster",
         "restore",
@@ -109,6 +115,7 @@ fn a_damaged_backup_is_refused() {
         &toml,
     ]);
     assert!(empty.bad(2).contains("there is no directory"), "{empty:?}");
+
     let file = std::fs::read_dir(Path::new(&backup))
         .expect("the backup exists")
         .map(|entry| entry.expect("the directory can be read").path())
@@ -129,11 +136,12 @@ fn a_damaged_backup_is_refused() {
         let refused = run(["cluster", "restore", &backup, "--config", &toml, "--trust"]);
         let why = refused.bad(1);
         assert!(
-            why.contains("damaged") || why.contains("disk fails"),
+            why.contains("damaged") || why.contains("disk I/O failed"),
             "byte {at}: {why}"
         );
         _ = std::fs::remove_dir_all(&data);
     }
+
     std::fs::write(&file, whole).expect("the file can be written");
     let refused = run(["cluster", "restore", &backup, "--config", &toml]);
     assert!(refused.bad(1).contains("--key"), "{refused:?}");

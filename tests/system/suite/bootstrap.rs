@@ -1,5 +1,5 @@
-//! Nodes without data: they wait until their cluster adds them, or an operator begins one
-//! (docs/internals/protocol/restart.md).
+//! Nodes without data wait until their cluster adds them or an operator initializes a new one. See
+//! docs/internals/protocol/restart.md.
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::config::Mode;
@@ -30,7 +30,7 @@ fn an_unreplicated_node_starts_again() {
     }
 }
 
-/// Returns the output of a command of the program.
+/// Runs a `hovercraft` command and returns its stdout followed by its stderr.
 fn said(cluster: &Nodes, command: &[&str]) -> String {
     let path = cluster.path();
     let finished = run(command
@@ -39,13 +39,14 @@ fn said(cluster: &Nodes, command: &[&str]) -> String {
     finished.stdout + &finished.stderr
 }
 
-/// Counts the nodes that wait for `reason`, or for the same reason as another node.
+/// Counts the nodes waiting for `reason`, including those that `status` lists by reference to
+/// another node.
 fn waiting(cluster: &Nodes, reason: &str) -> usize {
     let status = said(cluster, &["status"]);
     status.matches(reason).count() + status.matches("for the same reason as").count()
 }
 
-const ADVICE: &str = "has never run, begin it with `hovercraft cluster init`";
+const ADVICE: &str = "has never run, create it with `hovercraft cluster init`";
 
 #[test]
 fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
@@ -55,6 +56,7 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
         until("all nodes wait", || waiting(&cluster, ADVICE) == 3);
         until("the log has the advice", || cluster.log(1).contains(ADVICE));
         assert!(said(&cluster, &["doctor", "--json", "--watch", "0.1"]).contains(ADVICE));
+
         assert!(
             cluster
                 .cluster(&["wait", "--timeout", "2"])
@@ -65,6 +67,7 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
             said(&cluster, &["kv", "get", "x", "--timeout", "2"])
                 .contains("wait for their cluster")
         );
+
         cluster.init(&[]).good();
         assert_eq!(
             kv(&cluster, &["get", "x"]),
@@ -94,6 +97,7 @@ fn an_operator_begins_a_cluster_without_a_lost_node() {
             .bad(1)
             .contains("no majority")
     );
+
     cluster.init(&["--without", "1"]).good();
     assert_eq!(kv(&cluster, &["set", "y", "1"]), Some(0));
     cluster.start(1);
@@ -108,9 +112,9 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
         data_dir: Some(scratch.path("data").into()),
         ..unicast_config(5)
     };
-    config.nodes[3..]
-        .iter_mut()
-        .for_each(|entry| entry.join = true);
+    for entry in &mut config.nodes[3..] {
+        entry.join = true;
+    }
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=5);
     until("all nodes vote", || {
@@ -118,14 +122,15 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
     });
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
-    [2, 3]
-        .into_iter()
-        .for_each(|id| cluster.signal(id, libc::SIGKILL));
-    [1, 4, 5]
-        .into_iter()
-        .for_each(|id| cluster.signal(id, libc::SIGSTOP));
+
     for id in [2, 3] {
-        cluster.ended(id);
+        cluster.signal(id, libc::SIGKILL);
+    }
+    for id in [1, 4, 5] {
+        cluster.signal(id, libc::SIGSTOP);
+    }
+    for id in [2, 3] {
+        cluster.wait_for_exit(id);
         std::fs::remove_dir_all(scratch.path(&format!("data/node-{id}")))
             .expect("the node has had data");
         cluster.start(id);
@@ -134,9 +139,10 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
         waiting(&cluster, "no node with data answers") == 2
     });
     assert!(cluster.init(&["--timeout", "1"]).bad(1).contains("n1"));
-    [1, 4, 5]
-        .into_iter()
-        .for_each(|id| cluster.signal(id, libc::SIGCONT));
+
+    for id in [1, 4, 5] {
+        cluster.signal(id, libc::SIGCONT);
+    }
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
 }
@@ -148,12 +154,14 @@ fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
         data_dir: Some(scratch.path("data").into()),
         ..unicast_config(1)
     });
+
     cluster.start(1);
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
     cluster.cluster(&["backup", &scratch.path("backup")]).good();
     cluster.kill_all();
     std::fs::remove_dir_all(scratch.path("data")).expect("the node has had data");
-    // A process has died while it created its first store.
+
+    // Simulate a process that died while creating its first store.
     std::fs::create_dir_all(scratch.path("data/node-1/registers"))
         .expect("the directory can be created");
     std::fs::write(scratch.path("data/node-1/registers/conf"), [b'x'; 58])
@@ -162,6 +170,7 @@ fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
     until("the node waits", || {
         said(&cluster, &["status"]).contains(ADVICE)
     });
+
     assert!(
         said(&cluster, &["cluster", "restore", &scratch.path("backup")]).contains("restored n1")
     );

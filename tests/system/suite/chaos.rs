@@ -1,5 +1,5 @@
-//! Short chaos runs on real processes. `cargo run -p system-tests --bin chaos` runs them for any
-//! length of time.
+//! Short chaos runs on real processes. For longer ones, use
+//! `cargo run -p system-tests --bin chaos`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -99,14 +99,14 @@ fn short_run_with_xdp_uses_the_rings_and_suffers_the_network_faults() {
     assert!(count("frames_delayed") > 0, "{report}");
 }
 
-/// Returns the report of a run that has passed, or `None` if this machine does not have
-/// `prerequisite`.
+/// Returns the report of a passing run, or `None` if `prerequisite` is missing.
 fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
     let mut chaos = start(&directory, &["--minutes", "0.2", "--round", "8", "--json"]);
     chaos.args(arguments);
     let output = finish_or_skip(prerequisite, chaos.spawn().expect("chaos can be started"))?;
+
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(
         output.status.code(),
@@ -114,6 +114,7 @@ fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
         "{}\n{said}",
         String::from_utf8_lossy(&output.stdout)
     );
+
     let report: Value =
         serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
     for counted in [
@@ -127,6 +128,7 @@ fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     }
     assert_eq!(report["equal_states"], report["rounds"]);
     assert_eq!(report["violations"], serde_json::json!([]));
+
     assert!(
         !fs::exists(&directory).expect("the path can be checked"),
         "a run that passes leaves no files"
@@ -135,7 +137,6 @@ fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     Some(report)
 }
 
-/// Ctrl-C ends the faults. The history until then is checked.
 #[test]
 #[ignore = "second tier"]
 fn ctrl_c_ends_the_faults_and_checks_the_history() {
@@ -147,6 +148,7 @@ fn ctrl_c_ends_the_faults_and_checks_the_history() {
     if began(&directory, &child) {
         signal(child.id(), libc::SIGINT);
     }
+
     let Some(output) = finish(child) else { return };
     let report = report_of(&output, 0);
     assert_eq!(
@@ -168,10 +170,10 @@ fn killing_chaos_ends_all_its_processes() {
         signal(child.id(), libc::SIGKILL);
     }
     _ = finish(child);
-    until("all processes have ended", || processes(&directory) == 0);
+    until("all processes have exited", || processes(&directory) == 0);
 }
 
-/// Node 2 panics at every start. The run must report it and keep all files that show the cause.
+/// Node 2 panics on every start.
 #[test]
 #[ignore = "second tier"]
 fn a_panic_is_reported_and_the_files_are_kept() {
@@ -189,6 +191,7 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else {
         return;
     };
+
     let report = report_of(&output, 1);
     let violations = items(&report["violations"]);
     assert!(violations.iter().any(|what| {
@@ -199,6 +202,7 @@ fn a_panic_is_reported_and_the_files_are_kept() {
         String::from_utf8_lossy(&output.stderr).contains(&directory),
         "the output names the directory"
     );
+
     for name in [
         "events.log",
         "report.txt",
@@ -215,8 +219,8 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     assert_eq!(processes(&directory), 0);
 }
 
-/// A script wrongly empties the nodes at every start and begins a new cluster, and all of them are
-/// killed at once.
+/// A faulty start script wipes each node and initializes a new cluster, so killing all nodes loses
+/// writes.
 #[test]
 #[ignore = "second tier"]
 fn lost_writes_are_reported() {
@@ -258,6 +262,7 @@ fn lost_writes_are_reported() {
     let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else {
         return;
     };
+
     let report = report_of(&output, 1);
     assert_ne!(report["lost_increments"], "0", "{report}");
     assert!(fs::exists(format!("{directory}/violation-0-0.txt")).expect("the path can be checked"));
@@ -275,7 +280,7 @@ fn report_of(output: &Output, code: i32) -> Value {
     serde_json::from_slice(&output.stdout).expect("the output is one JSON object")
 }
 
-/// Writes a script that runs the command `first` and then becomes the real program.
+/// Writes a script that runs `first` and then execs the real binary.
 fn wrapper(scratch: &Scratch, first: &str) -> String {
     let wrapper = scratch.path("wrapper");
     fs::write(
@@ -303,7 +308,8 @@ fn start(directory: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Output of a run. Returns `None` if such runs are not possible here, and the test is skipped.
+/// Waits for a run to exit. Returns `None` and reports the test as skipped if namespaces are
+/// unavailable.
 fn finish(child: Child) -> Option<Output> {
     finish_or_skip("namespaces", child)
 }
@@ -318,7 +324,7 @@ fn finish_or_skip(prerequisite: &str, child: Child) -> Option<Output> {
     Some(output)
 }
 
-/// Waits until a round has begun. Returns false if the run ended instead.
+/// Waits for the first round to start. Returns false if the run exits instead.
 fn began(directory: &str, child: &Child) -> bool {
     let mut began = false;
     until("a round has begun", || {
@@ -329,7 +335,7 @@ fn began(directory: &str, child: &Child) -> bool {
     began
 }
 
-/// Number of processes whose command line contains this directory.
+/// Counts the processes whose command line mentions `directory`.
 fn processes(directory: &str) -> usize {
     let is_one = |entry: &fs::DirEntry| {
         let words = fs::read(entry.path().join("cmdline")).unwrap_or_default();

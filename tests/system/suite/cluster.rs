@@ -1,4 +1,4 @@
-//! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
+//! Clusters operated the way a user would, with `up`, `kv`, `status` and kill -9.
 
 use hovercraft_config::FanOut;
 use system_tests::{
@@ -107,7 +107,7 @@ fn a_killed_gateway_is_replaced_at_once() {
     let gateway = up.ready["gateway"]
         .as_u64()
         .expect("`gateway` is a process id") as u32;
-    assert!(signal(gateway, libc::SIGKILL), "the gateway does not run");
+    assert!(signal(gateway, libc::SIGKILL), "the gateway is not running");
     assert_eq!(up.get("a"), "1", "`up` starts a new gateway at once");
 }
 
@@ -118,7 +118,7 @@ fn clients_bypass_a_stopped_gateway() {
     let gateway = up.ready["gateway"]
         .as_u64()
         .expect("`gateway` is a process id") as u32;
-    assert!(signal(gateway, libc::SIGTERM), "the gateway does not run");
+    assert!(signal(gateway, libc::SIGTERM), "the gateway is not running");
     assert_eq!(
         up.kv(&["--timeout", "60", "get", "a"]).good(),
         "1",
@@ -211,6 +211,7 @@ fn without_a_majority_commands_are_not_executed() {
         .expect("there is a follower");
     up.kill(leader);
     up.kill(other);
+
     for command in [
         &["--timeout", "1", "get", "a"][..],
         &["--timeout", "1", "set", "a", "2"],
@@ -223,6 +224,7 @@ fn without_a_majority_commands_are_not_executed() {
         );
         assert_eq!(failed.stdout, "", "a failure prints no value");
     }
+
     let config = up.config_path();
     let status = run([
         "status".as_ref(),
@@ -237,9 +239,9 @@ fn without_a_majority_commands_are_not_executed() {
         "{status:?}"
     );
 
-    // `up` has reported the deaths, and stops when asked.
+    // `up` reports the dead nodes and still shuts down cleanly.
     signal(up.own_pid(), libc::SIGINT);
-    let (ended, complaints) = up.ended();
+    let (ended, complaints) = up.wait_for_exit();
     assert_eq!(ended.code(), Some(0));
     assert!(complaints.contains("fewer than a majority"), "{complaints}");
 }
@@ -254,6 +256,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
         .find(|&id| id != leader)
         .expect("there is a follower");
     up.kill(victim);
+
     for incarnation in [2, 3] {
         let mut again =
             Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
@@ -293,6 +296,7 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
             .expect("a client socket can be opened");
         let mut submitted = 0;
         let mut done = 0;
+
         while done < OPERATIONS {
             while submitted < OPERATIONS && client.outstanding() < 64 {
                 let request = match class {
@@ -304,7 +308,7 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
                 };
                 client
                     .submit_as(class, &request.encode())
-                    .expect("the window has room");
+                    .expect("the window is not full");
                 submitted += 1;
             }
             for completion in client
@@ -318,16 +322,18 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
                 done += 1;
             }
         }
+
         let replies = executed("applier.replies_sent");
         for (node, (after, before)) in replies.iter().zip(&replies_before).enumerate() {
-            // A node that gets less of the processor rightly answers less. So only the simulator
-            // checks that the shares are even.
+            // A node with less CPU time rightly answers less, so only the simulator checks that the
+            // shares are even.
             assert!(
                 after > before,
                 "{class:?}: node {} sent none of the replies",
                 node + 1
             );
         }
+
         let queries: u64 = executed("applier.reads_executed").iter().sum::<u64>()
             - queries_before.iter().sum::<u64>();
         let retransmitted = client
@@ -360,13 +366,16 @@ fn up_removes_its_processes_and_files_when_stopped() {
         until("`up` has removed its files", || !directory.exists());
         let (ended, complaints) = up_ended(up);
         assert_eq!((ended, complaints.as_str()), (Some(0), ""));
-        assert!(!pids.into_iter().any(alive), "some processes still run");
+        assert!(
+            !pids.into_iter().any(alive),
+            "some processes are still running"
+        );
     }
 }
 
-/// Waits until `up` has ended. Returns its exit code and its standard error.
+/// Waits for `up` to exit, and returns its exit code and stderr.
 fn up_ended(up: Up) -> (Option<i32>, String) {
-    let (ended, complaints) = up.ended();
+    let (ended, complaints) = up.wait_for_exit();
     (ended.code(), complaints)
 }
 
@@ -389,15 +398,16 @@ fn commands_find_the_running_cluster_without_options() {
         status.code == Some(0) && status.stdout.contains("leader")
     });
 
-    // Files of a killed `up` do not prevent the next one from starting.
+    // Files left by a killed `up` must not prevent the next one from starting.
     signal(up.own_pid(), libc::SIGKILL);
     let pids: Vec<u32> = up.ids().into_iter().map(|id| up.pid(id)).collect();
-    until("the nodes have ended", || {
+    until("the nodes have exited", || {
         !pids.iter().any(|&pid| alive(pid))
     });
     let directory = up.directory.clone();
     std::mem::forget(up);
     assert!(directory.exists());
+
     let up = Up::start_in(&temporary);
     assert!(
         run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"])
@@ -405,6 +415,7 @@ fn commands_find_the_running_cluster_without_options() {
             .contains("no value"),
         "a new cluster is empty"
     );
+
     signal(up.own_pid(), libc::SIGTERM);
     assert_eq!(up_ended(up).0, Some(0));
     assert_eq!(
@@ -422,7 +433,7 @@ fn nodes_end_when_up_is_killed() {
     let up = Up::start(&[]);
     let pids: Vec<u32> = up.ids().into_iter().map(|id| up.pid(id)).collect();
     signal(up.own_pid(), libc::SIGKILL);
-    until("the nodes have ended", || {
+    until("the nodes have exited", || {
         !pids.iter().any(|&pid| alive(pid))
     });
 }
@@ -447,8 +458,7 @@ fn up_reports_the_death_of_a_node() {
 #[test]
 #[ignore = "second tier"]
 fn replicas_recover_from_losses_without_further_load() {
-    // 20 % of all datagrams are dropped, and one client with one operation at a time is the only
-    // load.
+    // 20% of datagrams are dropped, and the only load is one operation at a time.
     let up = Up::start(&["--drop", "0.2"]);
     for n in 1..=20 {
         assert_eq!(
@@ -456,7 +466,7 @@ fn replicas_recover_from_losses_without_further_load() {
             n.to_string()
         );
     }
-    // Status reports are lost too, so the newest one of each node counts.
+    // Status reports get lost too, so keep the latest one from each node.
     let mut states = [None, None, None];
     until("all replicas have applied everything", || {
         let status = up.status();

@@ -1,4 +1,4 @@
-//! Commands of operators say only what is true, also while leaders and members change.
+//! Operator commands report the truth, even while leaders and members change.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ fn config(nodes: usize, durability: Durability) -> ClusterConfig {
 }
 
 fn start_all(cluster: &mut Nodes) {
-    (1..=cluster.config.nodes.len()).for_each(|id| cluster.start(id as u16));
+    cluster.start_each(1..=cluster.config.nodes.len() as u16);
     cluster.cluster(&["wait", "--timeout", "55"]).good();
 }
 
@@ -62,7 +62,7 @@ fn a_client_of_another_service_is_refused_and_changes_nothing() {
     };
     let counter = Up::start(&["--app", "counter"]);
     let store = Up::start(&[]);
-    // The counter would read the first two bytes as `Add(5)`.
+    // The counter would decode these two bytes as `Add(5)`.
     for refused in [
         call(&counter, "kv", b"\x01\x05"),
         counter.kv(&["set", "a", "1"]),
@@ -76,6 +76,7 @@ fn a_client_of_another_service_is_refused_and_changes_nothing() {
             "{message}"
         );
     }
+
     assert_eq!(call(&counter, "counter", b"Get").good().trim(), "0");
     assert!(
         call(&store, "kv", b"\xff")
@@ -102,11 +103,13 @@ fn wait_returns_only_when_restarted_nodes_in_memory_have_their_votes() {
         );
     }
     assert_eq!(kv(&cluster, &["get", "a"]), "1");
+
     let invalid = cluster.cluster(&["set", "limits.sessions_max=0", "--json"]);
     assert!(
         invalid.code == Some(2) && invalid.stdout.starts_with(r#"{"error":"#),
         "{invalid:?}"
     );
+
     cluster.stop(3);
     let refused = cluster.cluster(&["can-stop", "1", "--timeout", "2"]);
     assert!(
@@ -129,13 +132,14 @@ fn commands_outlast_the_leader_and_the_nodes_of_their_configuration() {
         &["set", "limits.sessions_max=77"],
         &["transfer"],
     ] {
-        // The followers still name a frozen leader when the command begins.
+        // When the command starts, the followers still point to the frozen leader.
         let leader = cluster.members()["leader"].as_u64().unwrap() as u16;
         cluster.signal(leader, libc::SIGSTOP);
         cluster.cluster(command).good();
         cluster.signal(leader, libc::SIGCONT);
         cluster.cluster(&["wait", "--timeout", "55"]).good();
     }
+
     let only_first = cluster.directory().join("first.toml");
     let nodes = cluster.config.nodes[..1].to_vec();
     fs::write(
@@ -147,6 +151,7 @@ fn commands_outlast_the_leader_and_the_nodes_of_their_configuration() {
         .to_toml(),
     )
     .unwrap();
+
     cluster.cluster(&["transfer", "1"]).good();
     let removal = with_config(&only_first, &["cluster", "remove", "1", "--timeout", "55"]);
     assert!(removal.good().starts_with("n1 is removed"));
@@ -176,7 +181,9 @@ fn restore_chooses_no_timeline_by_itself_and_writes_nothing_that_cannot_be_loade
     let restore =
         |arguments: &[&str]| with_config(&path, &[&["cluster", "restore"], arguments].concat());
     let back_up = |cluster: &Nodes, value: &str, times| {
-        (0..times).for_each(|_| _ = kv(cluster, &["set", "day", value]));
+        for _ in 0..times {
+            kv(cluster, &["set", "day", value]);
+        }
         cluster.cluster(&["backup", &backups, "--json"]).json()["file"]
             .as_str()
             .unwrap()
@@ -186,10 +193,12 @@ fn restore_chooses_no_timeline_by_itself_and_writes_nothing_that_cannot_be_loade
         cluster.kill_all();
         fs::remove_dir_all(&data).unwrap();
     };
+
     start_all(&mut cluster);
     let monday = back_up(&cluster, "monday", 1);
     let accident = back_up(&cluster, "accident", 8);
     lose_data(&mut cluster);
+
     assert!(
         restore(&[&backups, "--app", "locks"])
             .bad(1)
@@ -197,11 +206,13 @@ fn restore_chooses_no_timeline_by_itself_and_writes_nothing_that_cannot_be_loade
             && !data.exists()
     );
     assert!(restore(&[&backups]).good().contains(&accident));
+
     lose_data(&mut cluster);
     restore(&[&monday]).good();
     start_all(&mut cluster);
     let wednesday = back_up(&cluster, "wednesday", 1);
     lose_data(&mut cluster);
+
     let refused = restore(&[&backups]);
     assert!(
         refused.bad(1).contains(&accident) && refused.stderr.contains(&wednesday) && !data.exists()
@@ -221,6 +232,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
             .flat_map(|entry| files(&entry.unwrap().path()))
             .collect()
     }
+
     let mut cluster = Nodes::new(config(1, Durability::Os));
     start_all(&mut cluster);
     kv(&cluster, &["set", "a", "1"]);
@@ -231,6 +243,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
         ])
         .good();
     cluster.kill_all();
+
     let critical = |path: &Path, options: &[&str]| -> Vec<String> {
         let output = with_config(
             path,
@@ -245,6 +258,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
             .map(|finding| finding["check"].as_str().unwrap().to_owned())
             .collect()
     };
+
     let path = cluster.path();
     let data = cluster.config.data_dir.clone().unwrap();
     let before = files(&data);
@@ -267,6 +281,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
         ["disk"],
         "the data belongs to another group"
     );
+
     let key = cluster.config.key_file.clone().unwrap();
     let client_key = cluster.directory().join("client.key");
     run([
@@ -293,6 +308,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
         ["keys"],
         "a node needs the key of the cluster"
     );
+
     let (segment, _) = before
         .iter()
         .find(|(path, _)| path.to_string_lossy().contains("segment-"))

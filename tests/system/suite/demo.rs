@@ -1,4 +1,4 @@
-//! `hovercraft demo`: everything that the README promises about it.
+//! Checks everything that the README promises about `hovercraft demo`.
 
 use serde_json::Value;
 use system_tests::{Finished, fresh_directory, run};
@@ -12,6 +12,7 @@ fn demo(args: &[&str]) -> (Finished, Value) {
     }
     all.extend(args);
     let finished = run(&all);
+
     let last = finished.stdout.lines().last().unwrap_or_default();
     let value = serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {finished:?}"));
     for file in ["report.html", "report.json"] {
@@ -100,7 +101,8 @@ fn an_interrupted_demo_leaves_no_files() {
         .env("TMPDIR", &temporary)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the program can be started");
+    let mut child = command.spawn().expect("the process can be started");
+
     let mut lines = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
     let under_load = lines
         .by_ref()
@@ -111,6 +113,7 @@ fn an_interrupted_demo_leaves_no_files() {
         .expect("the directory can be read")
         .count();
     assert_eq!(cluster, 1);
+
     system_tests::signal(child.id(), libc::SIGINT);
     _ = lines.count();
     let mut complaints = String::new();
@@ -120,6 +123,7 @@ fn an_interrupted_demo_leaves_no_files() {
         .expect("the stream is piped")
         .read_to_string(&mut complaints)
         .expect("the output is text");
+
     assert_eq!(
         child.wait().expect("the process can be waited for").code(),
         Some(1)

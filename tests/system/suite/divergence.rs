@@ -1,4 +1,4 @@
-//! Replicas with three different states, and the operator's choice between them.
+//! An operator chooses between three replicas that all have different states.
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
@@ -25,11 +25,12 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
         .collect();
     nodes.cluster(&["init"]).good();
     nodes.cluster(&["wait", "--timeout", "60"]).good();
+
     assert!(
         nodes
             .cluster(&["accept-state", "2"])
             .bad(1)
-            .contains("no replica waits for a decision")
+            .contains("no replica is waiting for a decision")
     );
 
     let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
@@ -49,6 +50,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
             .iter()
             .all(|part| said.contains(part))
     });
+
     nodes
         .cluster(&["accept-state", "2", "--timeout", "60"])
         .good();

@@ -1,5 +1,5 @@
-//! The Markdown files of the repository: every relative link has a target, every block of Rust code
-//! compiles, and the example configurations are valid.
+//! Checks the repository's Markdown: relative links resolve, Rust blocks compile, and example
+//! configurations are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use hovercraft::ClusterConfig;
 use system_tests::root;
 
-/// The Rust code of the documentation. The build script collects it, and nothing calls it.
+/// The Rust blocks that the build script extracts from the docs. They are compiled but never run.
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::disallowed_methods)]
 mod pages {
     include!(concat!(env!("OUT_DIR"), "/pages.rs"));
@@ -26,7 +26,7 @@ fn the_page_on_security_names_every_ignored_advisory() {
     }
 }
 
-/// The examples in networks.md are left out, because only their readers can look up their names.
+/// Skips networks.md, whose examples use host names that don't resolve here.
 #[test]
 fn the_example_configurations_are_valid() {
     for page in [
@@ -58,9 +58,9 @@ fn the_page_on_tables_quotes_the_ledger() {
         .split("```rust,ignore\n")
         .skip(1)
         .filter_map(|rest| rest.split("```").next());
-    quotes
-        .flat_map(str::lines)
-        .for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
+    for line in quotes.flat_map(str::lines) {
+        assert!(ledger.contains(line.trim()), "{line}");
+    }
 }
 
 #[test]
@@ -91,7 +91,8 @@ fn every_relative_link_has_a_target() {
     );
 }
 
-/// Comments and messages cite pages as a path with an optional `#heading`, relative to the repository root.
+/// Comments and messages cite pages as a path with an optional `#heading`, relative to the
+/// repository root.
 #[test]
 fn every_page_that_the_code_cites_has_the_cited_heading() {
     let root = root();
@@ -169,7 +170,7 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-/// Names of all functions in the repository, which include those of all tests.
+/// Collects the names of all functions under `folder`, including tests.
 fn functions(folder: &Path, all: &mut BTreeSet<String>) {
     for entry in fs::read_dir(folder)
         .expect("the sources are readable")
@@ -190,8 +191,8 @@ fn functions(folder: &Path, all: &mut BTreeSet<String>) {
     }
 }
 
-/// Appends all files with `extension` below `directory`, except those in hidden directories and in build
-/// directories. Cargo marks these with a file `CACHEDIR.TAG`, unless `target` has existed before.
+/// Collects the files with `extension` under `directory`, skipping hidden and build directories.
+/// Cargo marks the latter with `CACHEDIR.TAG`, unless `target` already existed.
 fn find_files(directory: &Path, extension: &str, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("the repository is readable") {
         let entry = entry.expect("the repository is readable");
@@ -207,8 +208,7 @@ fn find_files(directory: &Path, extension: &str, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Whether the file of a relative link is in the repository, and has the anchor if the link names
-/// one.
+/// Returns whether a relative link resolves to a file in the repository, including its anchor.
 fn has_target(root: &Path, document: &Path, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let file = if file.is_empty() {
@@ -232,7 +232,7 @@ fn citations(text: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Targets of all inline links and images.
+/// Returns the targets of all inline links and images.
 fn links(text: &str) -> Vec<String> {
     let text = without_code_blocks(text).join("\n");
     let mut links = Vec::new();
@@ -250,7 +250,7 @@ fn links(text: &str) -> Vec<String> {
     links
 }
 
-/// Anchors of all headings, as GitHub derives them.
+/// Derives heading anchors the way GitHub does.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut times: BTreeMap<String, usize> = BTreeMap::new();
     let headings = without_code_blocks(text)

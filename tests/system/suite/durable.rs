@@ -1,4 +1,4 @@
-//! Durable nodes that are killed and restart with everything that they had acknowledged.
+//! Durable nodes keep everything that they acknowledged when they are killed and restarted.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -31,17 +31,20 @@ fn killing_all_nodes_at_once_loses_nothing() {
             for id in up.ids() {
                 up.kill(id);
             }
-            let (ended, complaints) = up.ended();
+            let (ended, complaints) = up.wait_for_exit();
             assert_eq!(ended.code(), Some(1));
             assert!(
-                complaints.contains("all nodes are dead") && complaints.contains("Start it again"),
+                complaints.contains("all nodes are dead")
+                    && complaints.contains("Start the cluster again"),
                 "{complaints}"
             );
         }
+
         let up = start(&scratch, &["--durability", durability]);
         count(&up, visits + 1);
         signal(up.own_pid(), libc::SIGINT);
-        assert_eq!(up.ended().0.code(), Some(0));
+        assert_eq!(up.wait_for_exit().0.code(), Some(0));
+
         let up = start(&scratch, &["--durability", durability]);
         count(&up, visits + 2);
     }
@@ -67,7 +70,7 @@ fn killing_all_nodes_between_snapshots_loses_nothing() {
         config.limits.snapshot_bytes = 16_000;
         config.limits.log_entries_max = 4096;
     });
-    // The nodes restart from snapshots, because the journal no longer has the entries before them.
+    // The WAL no longer has the earlier entries, so the nodes must have restarted from snapshots.
     cluster.kill_all();
     for id in 1..=3 {
         let snapshots = cluster
@@ -80,8 +83,8 @@ fn killing_all_nodes_between_snapshots_loses_nothing() {
     }
 }
 
-/// Repeatedly kills all nodes at once under load and starts them again. The clients have a long
-/// timeout, so none of their operations may fail.
+/// Repeatedly kills and restarts all nodes under load. The clients' timeout is long enough that no
+/// operation may fail.
 fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     let mut config = unicast_config(3);
     config.client.operation_timeout_ms = 600_000;
@@ -89,11 +92,12 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
     let load = Load::saturating(&cluster.config.client_options(), 3, 8);
+
     for round in 0..5 {
         load.answered(200);
         cluster.kill_all();
         // Start the nodes in a different order each time.
-        (0..3).for_each(|n| cluster.start((n + round) % 3 + 1));
+        cluster.start_each((0..3).map(|n| (n + round) % 3 + 1));
     }
     load.answered(200);
     let (answered, _) = load.finish();
@@ -101,7 +105,7 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     cluster
 }
 
-/// Starts three nodes and their load, and waits until node 1 has executed writes.
+/// Starts three nodes under load, and waits until node 1 has applied writes.
 fn written_under_load() -> (Nodes, Load) {
     let mut config = unicast_config(3);
     config.durability = Some(Durability::Os);
@@ -132,6 +136,7 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
         file.write_all_at(&[byte[0] ^ 1], 100)
             .expect("the file can be written");
     };
+
     let data = cluster.directory().join("data/node-1");
     let segment = data.join("segment-0000000001");
     flip(&segment);
@@ -144,7 +149,7 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
         "a checkpoint has replaced the segment"
     );
 
-    // A majority needs node 1.
+    // With node 3 down, there is no majority without node 1.
     cluster.kill_all();
     cluster.start_each(1..=2);
     load.answered(200);
@@ -158,6 +163,7 @@ fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
     cluster.kill_all();
     let data = cluster.directory().join("data/node-1");
     std::fs::write(data.join("registers/db"), "damaged").expect("the file can be written");
+
     cluster.start_each([2, 3, 1]);
     until("the damaged data is aside", || {
         data.join("old-copy-of-incarnation-1/segment-0000000001")
@@ -176,6 +182,7 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let leader = up.leader();
     up.kill(leader);
     count(&up, 2);
+
     let mut node = Process::spawn(up.node_command(leader).env("RUST_LOG", "error"))
         .expect("the process can be started");
     until("the node has caught up", || {
@@ -187,6 +194,7 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
             .iter()
             .all(|index| index.is_some() && *index == applied[0])
     });
+
     // With another node down, the restarted one is needed for a majority.
     let other = up
         .ids()
@@ -195,6 +203,7 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
         .expect("there is another node");
     up.kill(other);
     count(&up, 3);
+
     signal(node.pid(), libc::SIGTERM);
     assert!(
         node.wait()

@@ -1,5 +1,5 @@
-//! Nodes and commands in ordinary but unfriendly surroundings: nothing reads the log, a volume is
-//! not quite empty, the terminal is closed.
+//! Nodes and commands in common but awkward environments: an unread log, a volume that isn't quite
+//! empty, a closed terminal.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -11,8 +11,8 @@ use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::nodes::Nodes;
 use system_tests::{Process, Scratch, Up, local_config, program, signal, unicast_config, until};
 
-/// The log of node 1 is a pipe without a reader, that of node 2 a pipe whose reader has stopped
-/// reading, and that of node 3 a full disk. All of them must go on, and count the lost lines.
+/// Node 1 logs to a closed pipe, node 2 to a pipe that is never read, and node 3 to a full disk.
+/// All three must keep running and count the dropped lines.
 #[test]
 fn nodes_continue_when_their_log_cannot_be_written() {
     let mut cluster = Nodes::new(unicast_config(3));
@@ -24,11 +24,13 @@ fn nodes_continue_when_their_log_cannot_be_written() {
         .write(true)
         .open("/dev/full")
         .expect("the system has this device");
+
     cluster.start_with(1, &[], &path, without_reader.into(), "info");
-    // Only a verbose log fills the pipe and the queue before it.
+    // It takes a verbose log to fill both the pipe and the queue in front of it.
     cluster.start_with(2, &[], &path, unread.into(), "trace");
     cluster.start_with(3, &[], &path, full.into(), "info");
     cluster.cluster(&["wait", "--timeout", "60"]).good();
+
     for id in 1..=3 {
         cluster.signal(id, libc::SIGHUP);
         cluster
@@ -39,12 +41,12 @@ fn nodes_continue_when_their_log_cannot_be_written() {
         });
     }
     for id in 1..=3 {
-        assert!(cluster.is_running(id), "node {id} has ended");
+        assert!(cluster.is_running(id), "node {id} has exited");
     }
     cluster.stop(2);
 }
 
-/// `up` whose output nothing reads must keep its cluster running, and stop when asked.
+/// `up` must keep its cluster running when its output can't be written, and still stop on request.
 #[test]
 fn up_continues_without_a_reader() {
     let scratch = Scratch::new();
@@ -55,12 +57,14 @@ fn up_continues_without_a_reader() {
         .expect("the system has this device");
     let (reader, errors) = std::io::pipe().expect("a pipe can be opened");
     drop(reader);
+
     let mut up = Command::new(program());
     up.args(["up", "--dir", &directory])
         .stdin(Stdio::null())
         .stdout(full)
         .stderr(errors);
-    let mut up = Process::spawn(&mut up).expect("the program can be started");
+    let mut up = Process::spawn(&mut up).expect("the process can be started");
+
     let config = format!("{directory}/default.toml");
     until("the cluster is ready", || {
         system_tests::run(["cluster", "wait", "--config", &config]).code == Some(0)
@@ -69,8 +73,9 @@ fn up_continues_without_a_reader() {
         let status = system_tests::run(["status", "--json", "--config", &config]);
         status.code == Some(0) && status.json()["leader"].as_u64() > Some(0)
     });
+
     system_tests::run(["cluster", "transfer", "--timeout=30", "--config", &config]).good();
-    assert!(up.status().is_none(), "`up` has ended");
+    assert!(up.status().is_none(), "`up` has exited");
     signal(up.pid(), libc::SIGTERM);
     let code = up.wait().expect("the process can be waited for").code();
     assert_eq!(code, Some(1), "the ready line could not be written");
@@ -96,7 +101,7 @@ fn commands_report_output_that_cannot_be_written() {
             .args(arguments)
             .stdout(full)
             .output()
-            .expect("the program can be started");
+            .expect("the process can be started");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {said}");
         assert!(
@@ -106,7 +111,7 @@ fn commands_report_output_that_cannot_be_written() {
     }
 }
 
-/// Each node finds a fresh volume where it keeps its data. A backup goes to a name without a slash.
+/// Each data directory looks like a freshly formatted volume, and the backup path has no slash.
 #[test]
 fn a_fresh_volume_and_a_bare_name_are_accepted() {
     let mut cluster = Nodes::new(ClusterConfig {
@@ -120,17 +125,17 @@ fn a_fresh_volume_and_a_bare_name_are_accepted() {
         cluster.start(id);
     }
     cluster.cluster(&["wait", "--timeout", "60"]).good();
+
     let mut backup = Command::new(program());
     backup
         .args(["cluster", "backup", "monday", "--config", "cluster.toml"])
         .current_dir(cluster.directory());
-    let output = backup.output().expect("the program can be started");
+    let output = backup.output().expect("the process can be started");
     assert!(output.status.success(), "{output:?}");
     assert!(cluster.directory().join("monday").is_dir());
 }
 
-/// A load balancer sees a node as ready only when it takes its full part, and idle connections do
-/// not keep others from asking.
+/// A node is ready only once it fully participates, and idle connections don't block other probes.
 #[test]
 fn readiness_is_reported_over_http() {
     let mut config = unicast_config(3);
@@ -147,6 +152,7 @@ fn readiness_is_reported_over_http() {
         stream.read_to_string(&mut reply).ok()?;
         reply.split(' ').nth(1).map(str::to_owned)
     };
+
     cluster.start(1);
     until("the node answers", || {
         ask("livez").as_deref() == Some("200")
@@ -159,6 +165,7 @@ fn readiness_is_reported_over_http() {
         Some("503"),
         "a single node has no leader"
     );
+
     cluster.start_each(2..=3);
     until("the node is ready", || {
         ask("readyz").as_deref() == Some("200")

@@ -1,4 +1,4 @@
-//! Error messages for users. They must say what happened and what to do.
+//! User-facing errors must say what happened and what to do.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use hovercraft_config::ClusterConfig;
 use system_tests::{Finished, Up, fresh_directory, local_config, run, run_in, signal};
 
-/// A directory with a configuration file. It is removed when dropped.
+/// A temporary directory with a configuration file, deleted on drop.
 struct Configured {
     directory: PathBuf,
 }
@@ -167,6 +167,7 @@ fn commands_without_a_reply_suggest_status() {
         why.contains("300ms") && why.contains("hovercraft status"),
         "{why}"
     );
+
     let finished = run(["status", "--config", &config.path(), "--timeout", "0.3"]);
     assert_eq!(finished.code, Some(1));
     assert_eq!(
@@ -177,7 +178,7 @@ fn commands_without_a_reply_suggest_status() {
     assert!(
         finished
             .stdout
-            .contains("the cluster does not serve: no node answers"),
+            .contains("the cluster is not serving: no node answers"),
         "{finished:?}"
     );
 }
@@ -192,10 +193,11 @@ fn a_directory_holds_only_one_running_cluster() {
         why.contains("already running") && why.contains("--dir"),
         "{why}"
     );
+
     // The running cluster is not affected.
     up.set("a", "1");
     signal(up.own_pid(), libc::SIGINT);
-    assert_eq!(up.ended().0.code(), Some(0));
+    assert_eq!(up.wait_for_exit().0.code(), Some(0));
 }
 
 #[test]
@@ -222,7 +224,7 @@ fn invalid_arguments_end_with_exit_code_2() {
 fn the_help_begins_with_the_commands_to_try() {
     let help = run(["--help"]);
     let list = help.good().lines().skip_while(|line| *line != "Try:");
-    // Further indented lines continue a description.
+    // More deeply indented lines continue a description.
     let names = list
         .filter(|line| !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next());

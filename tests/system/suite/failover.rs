@@ -17,12 +17,14 @@ fn every_kind_of_fault_is_survived_and_measured() {
         "--rate",
         "1k",
     ];
+
     let finished = run(arguments
         .into_iter()
         .chain(["--pause-ms", "1", "--json", "--out", &out]));
     let report = finished.json();
     let results = &report["results"];
     assert_eq!(results["good"], true, "{results}");
+
     let all = items(&results["repetitions"]);
     let kinds: Vec<_> = all
         .iter()
@@ -37,12 +39,14 @@ fn every_kind_of_fault_is_survived_and_measured() {
             "{repetition}"
         );
     }
+
     for repetition in &all[..2] {
         let phases = &repetition["phases"];
         let parts =
             ["detection_us", "election_us", "first_commit_us"].map(|part| number(phases, part));
         assert!(parts.iter().all(|part| *part >= 0.0), "{repetition}");
     }
+
     for name in ["failover.json", "failover.svg"] {
         assert!(
             std::fs::exists(format!("{out}/{name}")).expect("the path can be checked"),

@@ -1,5 +1,5 @@
-//! The three rules for disk space, on disks of the minimum size. A filler file stands for other
-//! processes, so that the tests write little data.
+//! The three rules for disk space, tested on minimum-size disks. A ballast file stands in for other
+//! processes, so the tests write little data.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -72,7 +72,7 @@ impl Cluster {
         self.nodes.start_by(id, &self.disks.enter(), &config);
     }
 
-    /// Takes all but `bytes` of a node's disk, and whatever the node frees, until the node exits.
+    /// Keeps a node's disk filled except for `bytes`, taking any space it frees, until it exits.
     fn fill(&mut self, id: u16, bytes: u64) {
         until("the node exits", || {
             match bytes {
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     fn assert_exits(&mut self, id: u16) {
-        let code = self.nodes.ended(id);
+        let code = self.nodes.wait_for_exit(id);
         let log = self.nodes.log(id);
         assert_eq!(code, Some(EXIT_DISK_FULL), "{log}");
         for part in [
@@ -118,15 +118,15 @@ impl Cluster {
             "--config".as_ref(),
             self.nodes.path().as_os_str(),
         ]);
-        status.stdout.contains(&format!("disk of n{id} "))
+        status.stdout.contains(&format!("n{id} needs at least "))
     }
 
     fn kill(&mut self, id: u16) {
         self.nodes.signal(id, libc::SIGKILL);
-        self.nodes.ended(id);
+        self.nodes.wait_for_exit(id);
     }
 
-    /// Flips a bit in a file of the tables of a node. A compaction may remove that file meanwhile.
+    /// Flips a bit in one of a node's table files. Returns `None` if a compaction removed it first.
     fn damage(&self, id: u16, rng: &mut SmallRng) -> Option<()> {
         let list = |path| {
             fs::read_dir(path)
@@ -152,7 +152,7 @@ impl Cluster {
     }
 }
 
-/// [`with_seeds`] says how to run this for longer. Each seed has one fault.
+/// Injects one fault per seed. See [`with_seeds`] for longer runs.
 #[test]
 #[ignore = "second tier"]
 fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
@@ -169,8 +169,10 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
             2 => cluster.fill(id, 0),
             _ => _ = cluster.damage(id, rng),
         }
+
         cluster.nodes.write_bulk(rng.random_range(1..12));
         load.answered(100);
+
         match seed % 4 {
             0 => cluster.start(id),
             1 => {
@@ -183,16 +185,17 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
                 cluster.start(id);
             }
             2 => {
-                cluster.disks.make_room(&cluster.disk(id));
+                cluster.disks.remove_ballast(&cluster.disk(id));
                 cluster.start(id);
             }
-            // The damage may be found only after a restart, when no cache hides it.
+            // Caches may hide the damage until a restart.
             _ if rng.random() => {
                 cluster.kill(id);
                 cluster.start(id);
             }
             _ => {}
         }
+
         cluster.nodes.write_bulk(2);
         cluster.await_ready();
         assert!((1..=3).all(|id| cluster.nodes.is_running(id)
@@ -223,7 +226,7 @@ fn nodes_exit_below_the_floor_and_lose_nothing() {
     );
     load.answered(100);
 
-    // The first of these starts has its ballast, and the later ones have no space at all.
+    // On the first restart, the node can still free its ballast. Later ones have no space at all.
     cluster.fill(2, 0);
     for _ in 0..3 {
         cluster.disks.fill(&cluster.disk(2));
@@ -231,10 +234,10 @@ fn nodes_exit_below_the_floor_and_lose_nothing() {
         cluster.assert_exits(2);
     }
 
-    // These two are a majority, so they must have every acknowledged write.
+    // Nodes 1 and 2 form a majority, so they must have every acknowledged write.
     cluster.kill(3);
     for id in 1..=2 {
-        cluster.disks.make_room(&cluster.disk(id));
+        cluster.disks.remove_ballast(&cluster.disk(id));
         cluster.start(id);
     }
     load.answered(100);
@@ -266,7 +269,7 @@ fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
 #[test]
 #[ignore = "second tier"]
 fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
-    // At the default, the WAL of unsaved changes alone can take most of the space down to the
+    // With the default, the WAL since the last checkpoint alone can use most of the space above the
     // floor.
     let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 8 << 20) else {
         return;
@@ -284,14 +287,14 @@ fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
 
     cluster.write_rows(400);
     assert!((1..=3).all(|id| cluster.nodes.is_running(id)));
-    cluster.disks.make_room(&cluster.disk(1));
+    cluster.disks.remove_ballast(&cluster.disk(1));
     until("the report ends", || !cluster.misses_space(1));
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_transfer_waits_until_it_fits_above_the_floor() {
-    // With more memory the leader would still have all entries, and no transfer would be needed.
+    // With more memory, the leader would still have all entries and wouldn't need a transfer.
     let Some(mut cluster) = Cluster::new(|config| config.limits.memory_bytes = Some(256 << 20))
     else {
         return;
@@ -306,7 +309,7 @@ fn a_transfer_waits_until_it_fits_above_the_floor() {
     until("node 3 reports its disk", || cluster.misses_space(3));
     assert!(cluster.disks.available(&cluster.disk(3)) >= DISK.reserve());
 
-    cluster.disks.make_room(&cluster.disk(3));
+    cluster.disks.remove_ballast(&cluster.disk(3));
     cluster.await_ready();
 }
 
@@ -319,7 +322,7 @@ fn a_disk_below_the_minimum_is_refused() {
     };
     cluster.mount(1, DISK.size - 4096);
     cluster.start(1);
-    assert_eq!(cluster.nodes.ended(1), Some(1));
+    assert_eq!(cluster.nodes.wait_for_exit(1), Some(1));
     assert!(
         cluster.nodes.log(1).contains("the minimum is 256 MiB"),
         "{}",

@@ -1,4 +1,4 @@
-//! `hovercraft lock`: commands that exclude each other while nodes die.
+//! `hovercraft lock` provides mutual exclusion between commands, even while nodes die.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -9,8 +9,8 @@ use simulator::streams::stream;
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, Scratch, Up, alive, local_config, program, run, signal, until};
 
-/// Ten shell loops increment a number in a file, each increment under the lock. The shell reads the
-/// number, starts a process, and writes the sum, so two increments at the same time would lose one.
+/// Ten shell loops increment a number in a file under the lock. Each spawns a process between
+/// reading and writing, so overlapping increments would lose one.
 #[test]
 fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
     const LOOPS: usize = 10;
@@ -38,6 +38,7 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
                 .expect("a shell can be started")
         })
         .collect();
+
     let count = || {
         fs::read_to_string(&file)
             .ok()
@@ -48,38 +49,29 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
         count() >= LOOPS * INCREMENTS / 3
     });
     up.kill(up.leader());
+
     for shell in &mut loops {
-        until("the loop has ended", || {
-            shell
-                .try_wait()
-                .expect("the process state can be read")
-                .is_some()
-        });
-        assert!(
-            shell
-                .wait()
-                .expect("the process can be waited for")
-                .success()
-        );
+        assert!(wait(shell).success());
     }
     assert_eq!(count(), LOOPS * INCREMENTS);
 }
 
-/// Nodes lose and repeat datagrams, and are paused, killed and restarted, also all at once. Each
-/// command writes its token twice. With two holders at a time, a lower token would follow a higher
-/// one. A forgotten client would never finish.
+/// Nodes drop and duplicate datagrams, and are paused, killed and restarted, sometimes all at once.
+/// Each command writes its token twice, so overlapping holders would put the tokens out of order. A
+/// forgotten waiter would hang.
 #[test]
 #[ignore = "second tier"]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     let mut config = local_config(3);
-    (
-        config.durability,
-        config.faults.loss,
-        config.faults.duplicate,
-    ) = (Some(Durability::Os), 0.05, 0.05);
+    config.durability = Some(Durability::Os);
+    config.faults.loss = 0.05;
+    config.faults.duplicate = 0.05;
     let mut nodes = Nodes::new(config);
     let start = |nodes: &mut Nodes, id| nodes.start_with_options(id, "--app locks");
-    (1..=3).for_each(|id| start(&mut nodes, id));
+    for id in 1..=3 {
+        start(&mut nodes, id);
+    }
+
     let file = nodes.directory().join("tokens");
     let stop = nodes.directory().join("stop");
     let command =
@@ -99,6 +91,7 @@ fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
             .spawn()
             .expect("a shell can be started")
     });
+
     let tokens = || -> Vec<u64> {
         fs::read_to_string(&file)
             .unwrap_or_default()
@@ -110,6 +103,7 @@ fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
         let before = tokens().len();
         until("the lock has passed on", || tokens().len() >= before + 4);
     };
+
     let mut rng = stream(1, "faults", 0);
     for round in 0..9 {
         progress();
@@ -122,16 +116,19 @@ fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
             }
             1 => {
                 nodes.signal(id, libc::SIGKILL);
-                nodes.ended(id);
+                nodes.wait_for_exit(id);
                 progress();
                 start(&mut nodes, id);
             }
             _ => {
                 nodes.kill_all();
-                (1..=3).for_each(|id| start(&mut nodes, id));
+                for id in 1..=3 {
+                    start(&mut nodes, id);
+                }
             }
         }
     }
+
     fs::write(&stop, "").expect("the file can be written");
     assert!(loops.iter_mut().all(|shell| wait(shell).success()));
     assert!(tokens().is_sorted(), "{:?}", tokens());
@@ -145,12 +142,15 @@ fn a_command_that_gives_up_with_its_lease_is_no_success() {
     let script = "trap 'exit 0' TERM; echo $$ > \"$0\"; while :; do sleep 0.01; done";
     let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", script, &pid]);
     read_pid(&pid);
-    up.ids()[1..].iter().for_each(|id| up.kill(*id));
+
+    for id in &up.ids()[1..] {
+        up.kill(*id);
+    }
     assert_eq!(wait(&mut holder).code(), Some(125));
 }
 
-/// Without a majority the lease cannot be renewed. The command ignores SIGTERM and has a child of
-/// its own. Both must be killed. The tests of `Claim` check in virtual time when the lease ends.
+/// Without a majority, the lease can't be renewed. The command ignores SIGTERM and has a child, and
+/// both must be killed. The tests of `Claim` check the exact timing in virtual time.
 #[test]
 fn a_command_is_killed_when_its_lease_ends() {
     let up = Up::start(&["--app", "locks"]);
@@ -175,7 +175,7 @@ fn a_command_is_killed_when_its_lease_ends() {
     assert!(!alive(pid), "the child of the command is dead");
 }
 
-/// The command is a script that dies of the signal, and whose program survives it.
+/// The command is a script that dies from the signal, but its child survives.
 #[test]
 fn no_signal_lets_a_process_of_the_command_outlive_the_lock() {
     let up = Up::start(&["--app", "locks"]);
@@ -250,12 +250,13 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     until("the command runs", || {
         fs::exists(&file).expect("the path can be checked")
     });
+
     assert!(
         lock(&up, &["--wait", "0", "a", "--", "true"])
             .bad(124)
             .contains("not free")
     );
-    // The wait limits the time for the cluster's reply too, which a busy machine may exceed.
+    // `--wait` also bounds the cluster's reply, which can take longer on a busy machine.
     until("the cluster replies within the wait", || {
         let waited = lock(&up, &["--wait", "0.1", "a", "--", "true"]);
         if waited.code == Some(125) {
@@ -265,6 +266,7 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
         assert!(waited.bad(124).contains("not free"), "{waited:?}");
         true
     });
+
     lock(&up, &["--lease", "4", "--wait", "0", "b", "--", "true"]).good();
     let list = lock(&up, &["--list"]);
     let held: Vec<&str> = list.good().lines().skip(1).collect();
@@ -285,7 +287,7 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     assert!(wait(&mut next).success());
 }
 
-/// The command dies with the process that holds its lock, and the lock is free after a lease.
+/// The command dies with the process that holds its lock.
 #[test]
 fn the_lock_of_a_killed_process_is_free_after_its_lease() {
     let up = Up::start(&["--app", "locks"]);
@@ -296,11 +298,11 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
     let pid = read_pid(&file);
     holder.kill().expect("the process runs");
     holder.wait().expect("the process can be waited for");
-    until("the command has ended", || !alive(pid));
+    until("the command has exited", || !alive(pid));
     lock(&up, &["--lease", "4", "a", "--", "true"]).good();
 }
 
-/// One backup is restored twice, and then the cluster starts empty.
+/// Restores the same backup twice, and then starts an empty cluster.
 #[test]
 #[ignore = "second tier"]
 fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
@@ -314,6 +316,7 @@ fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
         .node_dir(nodes.config.nodes[0].node())
         .expect("the node is durable");
     let lock = |args: &[&str]| run(["lock", "--config", &path].iter().chain(args));
+
     let mut tokens = Vec::new();
     for round in 0..4 {
         nodes.start_with_options(1, "--app locks");
@@ -377,7 +380,7 @@ fn read_pid(file: &str) -> u32 {
     pid.expect("the loop ends with a process id")
 }
 
-/// Runs `hovercraft lock` until it ends.
+/// Runs `hovercraft lock` to completion.
 fn lock(up: &Up, args: &[&str]) -> Finished {
     let config = up
         .config_path()
@@ -396,12 +399,12 @@ fn start(up: &Up, args: &[&str]) -> Child {
         .arg(up.config_path())
         .args(args)
         .stdin(Stdio::null());
-    command.spawn().expect("the program can be started")
+    command.spawn().expect("the process can be started")
 }
 
 #[track_caller]
 fn wait(child: &mut Child) -> std::process::ExitStatus {
-    until("the process has ended", || {
+    until("the process has exited", || {
         child
             .try_wait()
             .expect("the process state can be read")

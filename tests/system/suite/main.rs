@@ -1,4 +1,4 @@
-//! Tests of the built program: real processes and real sockets.
+//! End-to-end tests of the binaries, using real processes and sockets.
 
 mod aging;
 mod archive;

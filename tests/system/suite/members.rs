@@ -32,6 +32,7 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
         assert_eq!(member["peers"], entry.peers.to_string());
         assert_eq!(member["role"], "voter");
     }
+
     let path = up.config_path();
     let status_text = |timeout: &str| {
         run([
@@ -108,9 +109,11 @@ fn leadership_can_be_transferred_to_any_node() {
         assert_eq!(led["leader"], to);
         up.incr("visits");
     }
+
     let elsewhere = up.cluster(&["transfer", "--json"]).json();
     assert_ne!(elsewhere["leader"], 1);
     assert_eq!(up.get("visits"), "3");
+
     let refused = up.cluster(&["transfer", "n9"]);
     assert!(refused.bad(1).contains("no node n9"), "{refused:?}");
     up.cluster(&["transfer", "n0"]).bad(2);
@@ -120,6 +123,7 @@ fn leadership_can_be_transferred_to_any_node() {
 fn all_nodes_but_the_last_voter_can_be_removed() {
     let up = Up::with_stable_leader(FanOut::Unicast);
     up.set("a", "1");
+
     // The leader can be removed too.
     let first = up.leader().to_string();
     assert_eq!(
@@ -142,6 +146,7 @@ fn all_nodes_but_the_last_voter_can_be_removed() {
         ),
         [left[1]]
     );
+
     assert_eq!(up.incr("n"), "1");
     let refused = up.cluster(&["remove", &left[1].to_string()]);
     assert!(refused.bad(1).contains("last voter"), "{refused:?}");
@@ -154,7 +159,7 @@ fn a_node_that_is_needed_for_a_majority_cannot_be_removed() {
     let leader = up.leader();
     let others: Vec<u16> = up.ids().into_iter().filter(|id| *id != leader).collect();
     up.kill(others[0]);
-    // The leader counts the killed node as alive for an election timeout, which is 2 s here.
+    // The leader considers the killed node alive for one election timeout, here 2 s.
     until("the leader has noticed the death of the node", || {
         let status = up.status();
         let nodes = items(&status["nodes"]);
@@ -171,8 +176,10 @@ fn a_node_that_is_needed_for_a_majority_cannot_be_removed() {
             .as_u64()
             .is_none_or(|us| us > 2_500_000)
     });
+
     let refused = up.cluster(&["remove", &others[1].to_string()]);
-    assert!(refused.bad(1).contains("no majority"), "{refused:?}");
+    assert!(refused.bad(1).contains("not a majority"), "{refused:?}");
+
     // The killed node can be removed.
     assert_eq!(
         nodes(
@@ -198,6 +205,7 @@ fn commands_fail_if_no_node_answers() {
             .map(OsStr::new);
         run(arguments.chain([path.as_os_str()]))
     };
+
     let gone = ask(&["cluster", "transfer"]);
     assert!(gone.bad(1).contains("no node answers"), "{gone:?}");
     let gone = ask(&["status"]);
@@ -219,9 +227,11 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
         let durable = ["--fan-out", "unicast", "--data", &path];
         let up = Up::start(if data { &durable } else { &durable[..2] });
         up.set("kept", "yes");
+
         let refused = up.cluster(&["recover", "1", "--lose-what-others-acknowledged"]);
         assert!(refused.bad(1).contains("nothing to recover"), "{refused:?}");
         up.cluster(&["recover", "1"]).bad(2);
+
         until("all nodes have applied the write", || {
             let status = up.status();
             let nodes = items(&status["nodes"]).clone();
@@ -229,6 +239,7 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
                 .iter()
                 .all(|node| node["applied"] == nodes[0]["applied"] && !node["applied"].is_null())
         });
+
         let leader = up.leader();
         let left = up
             .ids()
@@ -238,6 +249,7 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
         for id in up.ids().into_iter().filter(|id| *id != left) {
             up.kill(id);
         }
+
         let recovered = || {
             up.cluster(&[
                 "recover",
@@ -246,10 +258,11 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
                 "--json",
             ])
         };
-        // It may take an election timeout until the node notices that there is no leader.
+        // The node may need an election timeout to notice that there is no leader.
         until("the node has recovered the group", || {
             recovered().code == Some(0)
         });
+
         let members = recovered().json();
         assert_eq!(
             nodes(&members),
@@ -291,8 +304,7 @@ fn doctor_reports_a_node_that_a_recovery_has_left_behind() {
     });
 }
 
-/// Two nodes are added. One is announced before it starts and becomes a voter; the other one stays
-/// a learner.
+/// Node 4 is added before it starts and becomes a voter. Node 5 stays a learner.
 #[test]
 fn a_voter_and_a_learner_can_be_added() {
     let up = Up::start(&["--fan-out", "unicast"]);
@@ -301,16 +313,19 @@ fn a_voter_and_a_learner_can_be_added() {
     let mut config = up.config();
     for (at, learner) in [(3, false), (4, true)] {
         let mut entry = five.nodes[at];
-        (entry.join, entry.learner) = (true, learner);
+        entry.join = true;
+        entry.learner = learner;
         config.nodes.push(entry);
     }
     let path = up.directory.join("five.toml");
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let file = path.to_str().expect("the path is valid UTF-8");
+
     let missing = up.cluster(&["add", "7"]);
     assert!(missing.bad(2).contains("no node n7"), "{missing:?}");
     let added = run(["cluster", "add", "4", "--json", "--config", file]).json();
     assert_eq!(added["members"][3]["role"], "learner");
+
     let mut started: Vec<_> = [4, 5]
         .map(|id: u16| {
             let mut node = std::process::Command::new(system_tests::program());
@@ -330,6 +345,7 @@ fn a_voter_and_a_learner_can_be_added() {
         };
         role(4) == Some("voter".into()) && role(5) == Some("learner".into())
     });
+
     up.set("a", "2");
     for node in &mut started {
         node.kill();

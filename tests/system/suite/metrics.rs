@@ -1,4 +1,4 @@
-//! Metrics of real processes: complete, and accepted by `promtool`.
+//! The metrics of real processes are complete and pass `promtool`.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -12,9 +12,9 @@ use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{HANG, items, until};
 
-/// Number of gauges of a node that are not in the list of counters of its report.
+/// Node gauges that aren't among the counters in its status report.
 const NODE_GAUGES: usize = 28;
-/// Number of samples of a histogram: its buckets, sum and count.
+/// Samples per histogram: its buckets, sum and count.
 const HISTOGRAM_SAMPLES: usize = 26;
 
 #[test]
@@ -33,6 +33,7 @@ fn metrics_are_complete_and_pass_promtool() {
     });
     let mut cluster = Nodes::new(config);
     cluster.start(1);
+
     let _gateway = roles::gateway(&cluster.config).expect("the gateway can be started");
     let _aggregator =
         roles::aggregator(&[cluster.config.clone()]).expect("the aggregator can be started");
@@ -47,6 +48,7 @@ fn metrics_are_complete_and_pass_promtool() {
         "the status also has the internal counters: {counters}"
     );
     let mut expected = vec![("node", node, exported(counters) + NODE_GAUGES + histograms)];
+
     for role in items(&status["roles"]) {
         let (name, at) = if role["role"] == "gateway" {
             ("gateway", gateway)
@@ -60,6 +62,7 @@ fn metrics_are_complete_and_pass_promtool() {
         ));
     }
     assert_eq!(expected.len(), 3, "{status}");
+
     for (name, at, values) in expected {
         let text = try_metrics(at).expect("the process serves its metrics");
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
@@ -72,7 +75,7 @@ fn metrics_are_complete_and_pass_promtool() {
     }
 }
 
-/// Returns the number of those `values` of a status that have a row in the page of metrics.
+/// Counts the status `values` that are documented in docs/reference/metrics.md.
 fn exported(values: &Value) -> usize {
     let page = include_str!("../../../docs/reference/metrics.md");
     let is_exported = |name: &&String| {
@@ -96,7 +99,7 @@ fn exported(values: &Value) -> usize {
         .map_or(0, |values| values.keys().filter(is_exported).count())
 }
 
-/// Addresses of ports that were free a moment ago.
+/// Returns addresses whose ports were free a moment ago.
 pub(crate) fn free_tcp_ports() -> [Address; 3] {
     let listeners =
         [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
@@ -121,7 +124,7 @@ pub(crate) fn try_metrics(at: Address) -> io::Result<String> {
     }
 }
 
-/// Whether `promtool` is installed. If not, the part of the test that uses it is skipped.
+/// Returns whether `promtool` is installed, and reports a partial skip if not.
 pub(crate) fn has_promtool() -> bool {
     let trial = prerequisites::runs("promtool --version");
     prerequisites::check(

@@ -1,6 +1,5 @@
-//! Genuine files of a node, changed in a few places. Their checksums are mostly made to fit, so
-//! that the changes reach the parsers. Nothing may panic. [`with_seeds`] says how to run this for
-//! hours.
+//! Fuzzes a node's files by mutating genuine ones. Checksums are usually recomputed so that the
+//! mutations reach the parsers, none of which may panic. See [`with_seeds`] for longer runs.
 
 use std::fs;
 use std::io::Read;
@@ -23,8 +22,8 @@ use system_tests::{Scratch, Up};
 
 const N1: NodeId = NodeId(1);
 
-/// The files come from a real node, so a seed repeats the changes but not the bytes. The
-/// directories of a failed seed are kept.
+/// The files come from a real node, so a seed reproduces the mutations but not the exact bytes. A
+/// failing seed's directories are kept.
 #[test]
 fn mutated_files_cause_no_panic() {
     hovercraft_engines::install();
@@ -48,18 +47,20 @@ fn mutated_files_cause_no_panic() {
     let config = up.config();
     let keys = config.key_source().load().unwrap().unwrap();
     drop(up);
-    // FUZZ_SEED=601 has found that the index after this one overflowed.
+
+    // Regression test for FUZZ_SEED=601, where the next index overflowed.
     let (_, meta, state) = contents(backup.as_ref()).expect("the backup is genuine");
     assert!(!is_restored(
         &config,
         ((u64::MAX, 1), meta, state),
         scratch.path("last").as_ref()
     ));
+
     let mut loaded = 0;
     with_seeds(prerequisites::sample_size(30, 3), |seed| {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let directory = system_tests::fresh_directory();
-        loaded += usize::from(journal(rng, &config, &directory.join("store")));
+        loaded += usize::from(mutated_wal(rng, &config, &directory.join("store")));
         forged_backup(rng, &keys, backup.as_ref(), &directory.join("forged"));
         trusted_backup(rng, &config, backup.as_ref(), &directory);
         fs::remove_dir_all(directory).unwrap();
@@ -69,17 +70,18 @@ fn mutated_files_cause_no_panic() {
     }
 }
 
-/// Changes one record of the journal. Returns whether the store has accepted a change.
-fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
+/// Mutates one WAL record. Returns whether the store accepted a changed record.
+fn mutated_wal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
     let mut files = copy(&config.node_dir(N1).unwrap(), to)
         .into_iter()
         .map(|path| (fs::read(&path).unwrap(), path));
-    // The salt of a segment begins each of its records (storage/record.rs).
+    // Every record starts with its segment's salt (see storage/record.rs).
     let is_segment =
         |bytes: &[u8]| bytes.starts_with(b"hvrcraft") && bytes.get(64..72) == bytes.get(36..44);
     let (mut bytes, path) = files
         .find(|(bytes, _)| is_segment(bytes))
         .expect("the store has a segment");
+
     let mut records = Vec::new();
     let mut at = 64;
     while bytes.get(at..at + 8) == bytes.get(36..44) {
@@ -88,6 +90,7 @@ fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
         records.push(at..end);
         at = end;
     }
+
     let other = bytes[records[0].clone()].to_vec();
     // A damaged last record would count as a torn write.
     let record = &mut bytes[records[rng.random_range(0..records.len() - 1)].clone()];
@@ -98,6 +101,7 @@ fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
     let checksum = crc32fast::hash(&[&record[..8], &record[12..]].concat());
     record[8..12].copy_from_slice(&checksum.to_be_bytes());
     fs::write(path, bytes).unwrap();
+
     let store = DiskStorage::open(
         to,
         GroupId(config.group),
@@ -109,7 +113,8 @@ fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
     store.is_some_and(|mut store| store.load().is_ok()) && differs
 }
 
-/// Changes the snapshot or its signature. Either is refused, and reading it all the same is safe.
+/// Mutates the snapshot or its signature. Verification must fail, and reading it anyway must be
+/// safe.
 fn forged_backup(rng: &mut SmallRng, keys: &Keys, backup: &Path, to: &Path) {
     for path in copy(backup, to) {
         let genuine = fs::read(&path).unwrap();
@@ -123,7 +128,7 @@ fn forged_backup(rng: &mut SmallRng, keys: &Keys, backup: &Path, to: &Path) {
     }
 }
 
-/// Changes what a backup contains, as if it were restored with --trust.
+/// Mutates a backup's contents, as if it were restored with `--trust`.
 fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to: &Path) {
     let (position, meta, state) = contents(backup).expect("the backup is genuine");
     let applier = || Applier::new(Kv::default(), ApplierConfig::new(N1));
@@ -133,6 +138,7 @@ fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to:
     for _ in 0..100 {
         _ = applier().restore(&mut &mutate(rng, &state, &meta)[..]);
     }
+
     let changed = mutate(
         rng,
         &[position.0, position.1, 0, 0]
@@ -166,7 +172,7 @@ fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &P
     open().is_ok_and(|mut snapshot_store| restore(&config, N1, &mut snapshot_store).is_ok())
 }
 
-/// Index and term, description and state of a snapshot.
+/// A snapshot's index and term, metadata and state.
 type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
 
 fn contents(backup: &Path) -> Option<Contents> {
@@ -183,7 +189,7 @@ fn contents(backup: &Path) -> Option<Contents> {
     ))
 }
 
-/// Copies a directory. Returns the new files.
+/// Copies a directory recursively, and returns the new files.
 fn copy(from: &Path, to: &Path) -> Vec<PathBuf> {
     if from.is_file() {
         fs::copy(from, to).unwrap();

@@ -1,5 +1,4 @@
-//! The commands inside an application's own clap parser. The application is in
-//! `src/bin/jobs/host.rs`.
+//! The commands nested in an application's own clap parser. See `src/bin/jobs/host.rs`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -11,7 +10,7 @@ use system_tests::{
 
 /// The application, with the commands in one of its two layouts.
 struct Host {
-    /// The arguments before the name of a command.
+    /// The arguments that precede the command name.
     layout: &'static [&'static str],
     temporary: Scratch,
 }
@@ -24,7 +23,7 @@ impl Host {
         })
     }
 
-    /// Returns what a user types before the name of a command.
+    /// Returns what a user types before the command name.
     fn path(&self) -> String {
         [&["jobs"], self.layout].concat().join(" ")
     }
@@ -62,7 +61,7 @@ fn a_cluster_runs_through_the_parser_of_the_host() {
         let config = up.config_path();
         let config = config.to_str().unwrap();
 
-        // The nodes have the service's name from the host's option, or they would refuse the call.
+        // The nodes would reject this call unless they got the service name from the host's option.
         let added = host.run(&[
             "call",
             r#"{"Add": ["1", "paint"]}"#,
@@ -106,7 +105,7 @@ fn a_cluster_runs_through_the_parser_of_the_host() {
 
         let node = up.pid(1);
         assert!(signal(up.own_pid(), libc::SIGTERM));
-        let (status, errors) = up.ended();
+        let (status, errors) = up.wait_for_exit();
         assert!(status.success() && !alive(node), "{errors}");
     }
 }

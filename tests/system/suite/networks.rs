@@ -1,5 +1,5 @@
-//! Real processes with keys in the networks of clouds: names, moving hosts, IPv6, NAT and tunnels.
-//! Each test runs itself again in namespaces of its own, whose end also ends all its processes.
+//! Authenticated clusters on cloud-style networks: DNS names, moving hosts, IPv6, NAT and tunnels.
+//! Each test re-executes itself in new namespaces, whose teardown kills all its processes.
 
 use std::fs;
 use std::path::Path;
@@ -20,12 +20,12 @@ use system_tests::{HANG, Up, counter, program, run, signal, until};
 const NODES: [Host; 3] = [Host::Node(1), Host::Node(2), Host::Node(3)];
 const CONFIG: &str = "/run/cluster.toml";
 
-/// The configuration has nothing but the name of SRV records. At last the clients move too.
+/// The configuration contains only an SRV name. The clients move last.
 #[test]
 #[ignore = "second tier"]
 #[expect(
     clippy::zombie_processes,
-    reason = "the name server ends with the namespace"
+    reason = "the name server is killed with the namespace"
 )]
 fn all_addresses_change_under_load_and_a_name_server_follows() {
     let Some(mut site) = Site::enter(Network::Bridge) else {
@@ -51,6 +51,7 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
         .args((1..=3).map(|id| format!("--srv-host=_kv._udp.test,n{id}.test,7400")))
         .spawn()
         .unwrap();
+
     site.start("nodes = '_kv._udp.test'\ninitial_nodes = 3", &NODES);
     let load = load();
     for host in NODES.into_iter().chain([Host::Clients]) {
@@ -61,13 +62,14 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
             host == Host::Clients || members().contains(&at)
         });
     }
+
     load.answered(100);
     multicast_arrives();
     load.finish();
 }
 
-/// Node 3 has no name while the others start. Later the gateway and the aggregator move while they
-/// run.
+/// Node 3's name doesn't resolve while the others start. Later, the gateway and aggregator move
+/// while running.
 #[test]
 #[ignore = "second tier"]
 fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
@@ -85,6 +87,7 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     );
     let load = load();
     load.answered(10);
+
     fs::write(HOSTS, names).unwrap();
     site.run(NODES[2]);
     let copies_are_shown = || {
@@ -99,6 +102,7 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
             && gateway["gauges"]["gateway.nodes_without_multicast"] == 3
     };
     until("the status shows the copies", copies_are_shown);
+
     for role in [Host::Gateway, Host::Aggregator] {
         site.namespaces.move_host(role).unwrap();
     }
@@ -113,6 +117,7 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
                 .is_some_and(|count| count > *first.get_or_insert(count))
         });
     }
+
     sh("for at in n1 n2 n3 aggregator; do bridge link set dev v-$at mcast_flood on; done").unwrap();
     until("the copies end", || {
         let status = status();
@@ -127,8 +132,8 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     load.finish();
 }
 
-/// The files of nodes 1 and 2 each lack the other one's name. Both move at once, so neither hears
-/// the other.
+/// Neither node 1 nor node 2 has the other's name in its file. Both move at once, so neither hears
+/// from the other.
 #[test]
 #[ignore = "second tier"]
 fn members_find_each_other_by_the_names_in_the_membership() {
@@ -153,18 +158,20 @@ fn members_find_each_other_by_the_names_in_the_membership() {
             status()["nodes"][usize::from(id) - 1]["reachable"] == true
         });
     }
-    // The clients know no name at all.
+
+    // The clients don't know any names.
     site.start(&file(0), &[]);
     until("the membership has both names", || {
         members().matches(".test").count() == 2
     });
+
     let load = load();
     load.answered(100);
     // Node 2 stays unplugged until it has moved too.
     sh("ip link set v-n2 down").unwrap();
-    NODES[..2]
-        .iter()
-        .for_each(|host| _ = site.namespaces.move_host(*host).unwrap());
+    for host in &NODES[..2] {
+        site.namespaces.move_host(*host).unwrap();
+    }
     load.answered(100);
     load.finish();
 }
@@ -185,7 +192,7 @@ fn a_cluster_has_only_ipv6() {
     load.finish();
 }
 
-/// Without node 3, the majority consists of one node of each family.
+/// With node 3 down, a majority needs one node from each address family.
 #[test]
 #[ignore = "second tier"]
 fn a_cluster_has_both_families() {
@@ -208,8 +215,8 @@ fn a_cluster_has_both_families() {
     load.finish();
 }
 
-/// The clients know one name with the addresses of all nodes, and each node sees them at another
-/// port. The nodes advertise second addresses, which their routes would not choose as the source.
+/// The clients know one name that resolves to all nodes, and each node sees them at a different
+/// port. The nodes advertise secondary addresses, which routing wouldn't pick as the source.
 #[test]
 #[ignore = "second tier"]
 fn clients_behind_nat_discover_the_nodes() {
@@ -232,9 +239,9 @@ fn clients_behind_nat_discover_the_nodes() {
     load.finish();
 }
 
-/// Nodes answer from `requests`, so the NAT would drop each reply to a request for
-/// `group_requests`. After a leader transfer the client sends its reads to all nodes, and only the
-/// leader answers.
+/// Nodes reply from `requests`, so the NAT would drop replies to anything sent to `group_requests`.
+/// After a leadership transfer, the client sends its reads to all nodes and only the leader
+/// answers.
 #[test]
 #[ignore = "second tier"]
 fn clients_behind_nat_avoid_the_port_for_group_requests() {
@@ -254,8 +261,11 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
         key: "greeting".into(),
     }
     .encode();
+
     for _ in 0..3 {
-        (0..64).for_each(|_| _ = client.submit_as(Class::Read, &read).unwrap());
+        for _ in 0..64 {
+            client.submit_as(Class::Read, &read).unwrap();
+        }
         while client.outstanding() > 0 {
             for completion in client.wait(HANG).unwrap() {
                 assert!(completion.result.is_ok(), "{completion:?}");
@@ -263,7 +273,8 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
         }
         on_clients(|| run(["cluster", "transfer", "--config", CONFIG, "--timeout", "60"])).good();
     }
-    // With lucky timing, a retransmission to a single node would have got its reply too.
+
+    // Success alone proves little, because a unicast retransmission could also have got through.
     let status = status();
     assert_eq!(
         [1, 2, 3].map(|id| counter(&status, id, "socket.received_datagrams.group_requests")),
@@ -271,7 +282,7 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
     );
 }
 
-/// Later a port of the bridge drops long frames, and no ICMP message tells that.
+/// In the second round, a bridge port drops large frames without sending an ICMP error.
 #[test]
 #[ignore = "second tier"]
 fn long_messages_cross_tunnels_without_ip_fragments() {
@@ -295,6 +306,7 @@ fn long_messages_cross_tunnels_without_ip_fragments() {
         kv(&["set", "long", &value]).good();
         assert_eq!(kv(&["get", "long"]).good().trim(), value);
     }
+
     sh(
         "for at in n1 n2 n3 clients; do ip netns exec $at nstat -asz IpFragCreates | grep -q \
          'Creates  *0 ' || exit 1; done",
@@ -316,38 +328,40 @@ fn up_works_without_any_multicast_route() {
 struct Site {
     namespaces: Namespaces,
     processes: Vec<Process>,
-    has_begun: bool,
+    is_initialized: bool,
 }
 
 impl Site {
-    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns
-    /// `None`.
+    /// Sets up the hosts if called inside the namespaces. Otherwise reruns the calling test in them
+    /// and returns `None`.
     fn enter(network: Network) -> Option<Self> {
         if !is_in_namespaces("namespaces") {
             return None;
         }
-        let roles = [Host::Gateway, Host::Aggregator]
-            .into_iter()
-            .filter(|_| network == Network::NoMulticast);
-        let hosts: Vec<Host> = NODES
-            .into_iter()
-            .chain(roles)
-            .chain([Host::Clients])
-            .collect();
+        let mut hosts = NODES.to_vec();
+        if network == Network::NoMulticast {
+            hosts.extend([Host::Gateway, Host::Aggregator]);
+        }
+        hosts.push(Host::Clients);
         let namespaces = Namespaces::new(&hosts, network).unwrap();
         create_cluster(Path::new("/run/key")).unwrap();
         Some(Self {
             namespaces,
             processes: Vec::new(),
-            has_begun: false,
+            is_initialized: false,
         })
     }
 
-    /// Writes the configuration, starts processes, and begins the cluster with those that run.
+    /// Writes the configuration and starts `hosts`. The first call also initializes the cluster
+    /// with the running nodes.
     fn start(&mut self, keys: &str, hosts: &[Host]) {
         configure(keys);
-        hosts.iter().for_each(|host| self.run(*host));
-        if !std::mem::replace(&mut self.has_begun, true) {
+        for host in hosts {
+            self.run(*host);
+        }
+
+        if !self.is_initialized {
+            self.is_initialized = true;
             let has_third = self
                 .processes
                 .iter()
@@ -366,10 +380,9 @@ impl Site {
     }
 
     fn run(&mut self, host: Host) {
-        self.processes
-            .iter_mut()
-            .filter(|old| old.host == host)
-            .for_each(Process::kill);
+        for old in self.processes.iter_mut().filter(|old| old.host == host) {
+            old.kill();
+        }
         let mut process = Process::new(host, Path::new("/run"));
         process.start(program(), Path::new(CONFIG), &[]).unwrap();
         self.processes.push(process);
@@ -379,17 +392,17 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.processes
-                .iter()
-                .for_each(|process| eprintln!("{:?}: {}", process.host, process.log_tail()));
+            for process in &self.processes {
+                eprintln!("{:?}: {}", process.host, process.log_tail());
+            }
             let status = on_clients(|| run(["status", "--config", CONFIG]));
             eprintln!("{}{}", status.stdout, status.stderr);
         }
     }
 }
 
-/// Returns whether this process is in namespaces of its own. If not, it first runs the calling test
-/// in such namespaces, or reports that `prerequisite` is missing.
+/// Returns whether this process runs in its own namespaces. If not, first reruns the calling test
+/// in new ones, or reports `prerequisite` as missing.
 pub(crate) fn is_in_namespaces(prerequisite: &str) -> bool {
     const INSIDE: &str = "HOVERCRAFT_TEST_IN_NAMESPACES";
     if std::env::var_os(INSIDE).is_some() {
@@ -445,7 +458,7 @@ fn has_ipv6() -> bool {
     .is_some()
 }
 
-/// Runs `work` on the host of the clients. Its threads and processes stay there.
+/// Runs `work` in the clients' namespace, which its threads and child processes inherit.
 fn on_clients<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         scope
@@ -473,8 +486,8 @@ fn members() -> String {
     status()["members"].to_string()
 }
 
-/// Waits until every node receives further multicast of clients, and every follower that of the
-/// leader. A leader that has its machine to itself does not receive its own datagrams.
+/// Waits until every node receives new multicast from the clients, and every follower from the
+/// leader. A leader that is alone on its host doesn't receive its own datagrams.
 fn multicast_arrives() {
     for (id, socket) in (1..=3).flat_map(|id| [(id, "group_requests"), (id, "peer_group")]) {
         let mut first = None;

@@ -1,4 +1,4 @@
-//! A program with a service of its own: the project that `hovercraft new` writes.
+//! The project that `hovercraft new` generates, as an example of a user's own binary.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ fn another_program_runs_the_nodes_and_its_requests_are_json() {
     let up = Up::start(&["--exec", book().to_str().expect("the path is valid UTF-8")]);
     assert_eq!(up.ready["app"], "book");
     let config = up.config_path().to_string_lossy().into_owned();
+
     let call = |request: &str| {
         run_book(
             &temporary,
@@ -34,7 +35,7 @@ fn another_program_runs_the_nodes_and_its_requests_are_json() {
         "{why:?}"
     );
 
-    // A program whose command line is different gets the same facts in its own way.
+    // Placeholders adapt `--exec` to a binary with a different command line.
     let command = format!("{} node --id={{id}} --config={{config}}", book().display());
     let other = Up::start(&["--nodes", "1", "--exec", &command]);
     assert_eq!(other.ids(), [1]);
@@ -65,6 +66,7 @@ fn its_texts_have_its_own_name() {
     let temporary = PathBuf::from(scratch.path(""));
     let lost = run_book(&temporary, ["status"]);
     assert!(lost.bad(1).contains("`book up`"), "{lost:?}");
+
     for command in [
         &["help"][..],
         &["help", "up"],
@@ -82,11 +84,13 @@ fn its_texts_have_its_own_name() {
             "{help:?}"
         );
     }
+
     let scale = run_book(&temporary, ["help", "bench", "scale"]);
     assert!(
         scale.good().contains("--nodes 5") && !scale.stdout.contains("--service-time"),
         "{scale:?}"
     );
+
     assert!(
         run_book(&temporary, ["--version"])
             .good()
@@ -110,10 +114,12 @@ fn the_recorded_version_of_the_template_is_current() {
             .contains("recorded version 1 of book")
     );
     let recorded = fs::read_to_string(format!("{directory}/1.txt")).expect("the file exists");
+
     let file = root().join("apps/template/versions/1.txt");
     if std::env::var_os("HOVERCRAFT_UPDATE_DOCS").is_some() {
-        // The programs contain the old file until they are built again.
-        return fs::write(&file, &recorded).expect("the file can be written");
+        // The binaries embed the old file until they are rebuilt.
+        fs::write(&file, &recorded).expect("the file can be written");
+        return;
     }
     let is_current = fs::read_to_string(&file).is_ok_and(|text| text == recorded);
     assert!(
@@ -122,14 +128,14 @@ fn the_recorded_version_of_the_template_is_current() {
         file.display()
     );
 
-    // The file of a project with another name is that of the same service under this name.
+    // A project with another name gets the same file, apart from that name.
     let path = scratch.path("shelf");
     run(["new", "order-shelf", "--path", &path]).good();
     let renamed = run_book(&temporary, ["record", &format!("{path}/versions")]);
     assert!(
         renamed
             .bad(1)
-            .contains("the service `order-shelf`, but this program has `book`"),
+            .contains("the service `order-shelf`, but this build has `book`"),
         "{renamed:?}"
     );
     let text = fs::read_to_string(format!("{path}/versions/1.txt")).expect("the file exists");
@@ -175,6 +181,7 @@ fn a_new_project_never_replaces_files() {
         nowhere.bad(2).contains("HovercRaft was not found"),
         "{nowhere:?}"
     );
+
     run([
         "new",
         "shelf",
@@ -197,6 +204,7 @@ fn every_program_has_completions_and_manual_pages_under_its_own_name() {
             .good()
             .contains("complete -F _book")
     );
+
     run_book(scratch.path("").as_ref(), ["manual", &scratch.path("man1")]).good();
     let page =
         fs::read_to_string(directory.join("book-cluster-backup.1")).expect("the page exists");
@@ -208,6 +216,7 @@ fn every_program_has_completions_and_manual_pages_under_its_own_name() {
         page.contains(".SH EXAMPLES\n") && !page.contains(".SH EXTRA"),
         "{page}"
     );
+
     let version = run(["--version"]);
     assert!(
         version.good().contains(", commit ") && version.good().contains("journal "),

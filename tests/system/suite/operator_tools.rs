@@ -1,4 +1,4 @@
-//! Tools of operators with real processes: latencies, traces, `doctor` and the watchdog.
+//! Operator tooling on real processes: latencies, traces, `doctor` and the watchdog.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -23,8 +23,9 @@ fn start(config: ClusterConfig, variables: &[&str]) -> Nodes {
         .chain(variables)
         .map(OsString::from)
         .collect();
-    (1..=cluster.config.nodes.len())
-        .for_each(|id| cluster.start_by(id as u16, &wrapper, &cluster.path()));
+    for id in 1..=cluster.config.nodes.len() as u16 {
+        cluster.start_by(id, &wrapper, &cluster.path());
+    }
     cluster.cluster(&["wait", "--timeout", "60"]).good();
     cluster
 }
@@ -56,16 +57,19 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
                 .filter_map(|node| node.pointer(pointer)?.as_f64())
                 .sum()
         };
-        ["incr", "incr", "incr", "get"]
-            .into_iter()
-            .for_each(|command| kv(&cluster, &[], [command, "x"]));
+
+        for command in ["incr", "incr", "incr", "get"] {
+            kv(&cluster, &[], [command, "x"]);
+        }
+
         let mut status = Value::Null;
         until("all operations are measured", || {
             status = cluster.status();
-            // A client may have repeated its read.
+            // The client may have retransmitted its read.
             let reads = sum(&status, "/counters/applier.reads_executed");
             reads > 0.0 && sum(&status, "/latency/operation.duration/count") == 3.0 + reads
         });
+
         let stages = ["order", "commit", "execute", "reply"].map(|stage| {
             sum(
                 &status,
@@ -73,7 +77,7 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
             )
         });
         let rest = sum(&status, "/latency/operation.duration/sum_us") - stages.iter().sum::<f64>();
-        // A follower of three commits an entry in the turn in which it receives it.
+        // With three nodes, a follower commits an entry as soon as it receives it.
         let times = [stages[0] + stages[1], stages[2], stages[3]];
         assert!(
             rest.abs() < 0.01 && times.iter().all(|time| *time > 0.0),
@@ -90,7 +94,8 @@ fn a_trace_follows_an_operation_through_client_and_nodes() {
     config.timing.tolerate_stalls();
     let cluster = start(config, &[&variable]);
     kv(&cluster, &[&variable], ["incr", "x"]);
-    // The client, three nodes with three stages each, and the reply of one node.
+
+    // One span for the client, four per node (itself and three stages), and one for the reply.
     let spans: Vec<Value> = (0..14)
         .map(|_| exported.recv_timeout(HANG).expect("a span arrives"))
         .collect();
@@ -115,7 +120,7 @@ fn a_trace_follows_an_operation_through_client_and_nodes() {
     assert_eq!(&all("parentSpanId") - &all("spanId"), [""].into());
 }
 
-/// Returns the environment variable that names a collector, and the spans that it receives.
+/// Starts an OTLP collector. Returns the environment variable that points to it, and its spans.
 fn collector() -> (String, Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (sender, spans) = mpsc::channel();
@@ -170,11 +175,13 @@ fn doctor_finds_what_would_keep_a_node_from_starting() {
             .map(|finding| finding["check"].as_str().unwrap().to_owned())
             .collect()
     };
+
     assert_eq!(problems(512, "critical"), BTreeSet::new());
     assert_eq!(
         [511, 512].map(|files| problems(files, "warning").contains("limits")),
         [true, false]
     );
+
     let _squatter = UdpSocket::bind(cluster.config.nodes[0].requests).unwrap();
     fs::set_permissions(
         cluster.config.key_file.as_ref().unwrap(),
@@ -210,11 +217,13 @@ fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
             .expect("the node notifies systemd");
         String::from_utf8_lossy(&message[..len]).into_owned()
     };
+
     let alone: BTreeSet<String> = (0..9).map(|_| next()).collect();
     assert!(
         alone.contains("WATCHDOG=1\n") && !alone.contains("READY=1\n"),
         "{alone:?}"
     );
+
     cluster.start(2);
     cluster.init(&["--without", "3"]).good();
     until("the node is ready", || {

@@ -1,10 +1,10 @@
-//! Nodes that are stopped for a while without noticing it
-//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
+//! Nodes that are paused without noticing. See
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 
 use std::time::Duration;
 
 use hovercraft_config::FanOut;
-use hovercraft_core::{Mode, NodeId};
+use hovercraft_core::Mode;
 use hovercraft_kv::{Request, Response};
 use hovercraft_runtime::client::{Class, Client, PipelinedClient};
 use system_tests::nodes::Nodes;
@@ -22,12 +22,12 @@ fn a_resumed_leader_serves_no_stale_reads_in_mode_hovercraft() {
     pause_the_leader_with_pending_reads(Mode::Hovercraft);
 }
 
-/// Reads wait in the sockets of a stopped leader while a new leader accepts writes. When the old
-/// leader continues, it still believes that it leads, and these reads are the first packets that it
-/// sees.
+/// Reads queue up in a paused leader's sockets while a new leader accepts writes. When the old
+/// leader resumes, it still believes that it leads, and these reads are the first packets it sees.
 fn pause_the_leader_with_pending_reads(mode: Mode) {
     let mut config = local_config(3);
-    (config.mode, config.fan_out) = (mode, FanOut::Unicast);
+    config.mode = mode;
+    config.fan_out = FanOut::Unicast;
     config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
@@ -41,10 +41,11 @@ fn pause_the_leader_with_pending_reads(mode: Mode) {
         .encode();
         assert_eq!(writer.call(&request), Ok(Response::Stored.encode()));
     };
+
     for number in 0..4 {
         set(format!("old {number}"));
         let leader = leader(&cluster);
-        // After this read, the readers have sessions and know the leader.
+        // This first read gives each reader a session and tells it the leader.
         let mut readers: Vec<_> = (0..8)
             .map(|_| PipelinedClient::connect(&options).expect("a client socket can be opened"))
             .collect();
@@ -79,18 +80,15 @@ fn leader(cluster: &Nodes) -> u16 {
         leader = status["leader"].as_u64();
         leader.is_some() && nodes.iter().all(|node| node["leader"].as_u64() == leader)
     });
-    let leader = NodeId(
-        leader
-            .and_then(|id| u16::try_from(id).ok())
-            .expect("the loop ends with a leader"),
-    );
-    leader.0
+    leader
+        .and_then(|id| u16::try_from(id).ok())
+        .expect("the loop ends with a leader")
 }
 
 fn ask(reader: &mut PipelinedClient) {
     reader
         .submit_as(Class::Read, &Request::Get { key: KEY.into() }.encode())
-        .expect("the window has room");
+        .expect("the window is not full");
 }
 
 /// Waits for all replies to the reader's requests.

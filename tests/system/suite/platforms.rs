@@ -1,4 +1,4 @@
-//! Datapaths in one cluster, and what commands say where Linux or a system call is missing.
+//! Clusters with mixed datapaths, and the errors when Linux or a system call is unavailable.
 
 use std::ffi::OsString;
 use std::fs;
@@ -53,7 +53,7 @@ fn nodes_and_clients_with_different_datapaths_form_one_cluster() {
     assert_eq!([increment(&linux), increment(&portable)], ["1", "2"]);
     assert!(nodes.log(1).contains("linux") && nodes.log(2).contains("portable"));
 
-    // Both change their datapath and keep their data.
+    // Swap the datapaths, keeping the data.
     nodes.kill_all();
     nodes.start_by(1, &[], portable.as_ref());
     nodes.start_by(2, &[], linux.as_ref());
@@ -69,17 +69,18 @@ fn a_sandbox_without_batched_calls_leads_to_the_portable_datapath() {
     let sandbox: Vec<OsString> = sandbox.split(' ').map(OsString::from).collect();
     let mut nodes = three_nodes();
     let linux = with_datapath(&nodes, "linux");
+
     nodes.start_by(1, &sandbox, linux.as_ref());
-    assert_eq!(nodes.ended(1), Some(1));
+    assert_eq!(nodes.wait_for_exit(1), Some(1));
     nodes.start_by(2, &sandbox, &nodes.path());
     nodes.start(3);
     nodes.init(&["--without", "1"]).good();
     assert_eq!(increment(&linux), "1");
+
     for id in [1, 2] {
-        let names_the_way_out =
-            |log: String| log.contains("sendmmsg") && log.contains("datapath = \"portable\"");
-        until("the log names the way out", || {
-            names_the_way_out(nodes.log(id))
+        until("the log suggests the portable datapath", || {
+            let log = nodes.log(id);
+            log.contains("sendmmsg") && log.contains("datapath = \"portable\"")
         });
     }
 }

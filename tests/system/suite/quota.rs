@@ -1,4 +1,4 @@
-//! The default quota keeps a cluster alive whose clients would fill all its disks.
+//! The default quota keeps a cluster alive when its clients would otherwise fill every disk.
 
 use std::process::Command;
 use std::time::Duration;

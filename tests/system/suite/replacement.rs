@@ -1,6 +1,5 @@
-//! All nodes of a cluster are replaced one after the other, under load from clients that initially
-//! know only the old nodes (docs/internals/protocol/membership.md#membership). No operation may
-//! fail.
+//! Replaces every node in turn, under load from clients that initially know only the old nodes. No
+//! operation may fail. See docs/internals/protocol/membership.md#membership.
 
 use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
 use hovercraft_control::{admin, roles};
@@ -22,7 +21,7 @@ fn clients_follow_new_members_with_multicast() {
     }
 }
 
-/// The gateway also knows only the old nodes at first. It must not need a restart.
+/// The gateway also starts out knowing only the old nodes, and must follow without a restart.
 #[test]
 fn the_gateway_follows_new_members() {
     replace_all_nodes(|config| {
@@ -53,6 +52,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
     }
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
+
     let mut known = cluster.config.clone();
     known.nodes.truncate(3);
     let options = known.client_options();
@@ -61,6 +61,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
         .map(|_| roles::gateway(&known).expect("the gateway can be started"));
     let load = Load::start(&options, 3);
     load.answered(50);
+
     for old in 1..=3 {
         cluster.start(old + 3);
         until("the new node is a voter", || {
@@ -70,6 +71,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
         cluster.remove(old);
         load.answered(50);
     }
+
     let members = cluster.members();
     let nodes: Vec<u64> = items(&members["members"]).iter().map(number).collect();
     assert_eq!(nodes, [4, 5, 6]);
@@ -80,6 +82,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
         members["epoch"].as_u64(),
         "every client knows the latest membership"
     );
+
     if let Some(gateway) = gateway {
         until(
             "the gateway knows the latest membership and has no request in flight",

@@ -32,9 +32,9 @@ fn rolling_restart_in_memory_rejoins_each_node() {
     restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::pipelined);
 }
 
-/// The clients send as fast as they are answered, so each restarted node must catch up while the
-/// processors are busy. The leader does not slow clients down for it, and with more operations in
-/// flight that takes much longer.
+/// The clients are unthrottled, so each restarted node must catch up while the CPUs are busy. The
+/// leader doesn't slow clients down for it, so more operations in flight would make this take much
+/// longer.
 #[test]
 #[ignore = "second tier"]
 fn rolling_restart_under_saturation() {
@@ -61,6 +61,7 @@ fn restart_all_nodes_in_turn(
     config.client.operation_timeout_ms = 60_000;
     // At most 500 entries.
     config.limits.snapshot_bytes = 40_000;
+
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
     let load = start_load(&cluster.config.client_options(), 3, 4);
@@ -69,7 +70,7 @@ fn restart_all_nodes_in_turn(
         for id in 1..=3 {
             cluster.stop(id);
             load.answered(30);
-            // One status for both nodes, because each waits a second for the stopped node.
+            // Query the status only once, because each query waits a second for the stopped node.
             let status = cluster.status();
             let nodes = items(&status["nodes"]);
             let before = nodes
@@ -77,8 +78,9 @@ fn restart_all_nodes_in_turn(
                 .filter_map(|node| node["applied"].as_u64())
                 .max()
                 .expect("two nodes answer");
+
             cluster.start(id);
-            // The command must end before it counts as hung, so that it can print its reason.
+            // Time out before the hang guard kills the command, so that it can print the reason.
             cluster
                 .cluster(&["wait", &id.to_string(), "--timeout", "55"])
                 .good();
@@ -95,6 +97,7 @@ fn restart_all_nodes_in_turn(
             "after round {round}"
         );
     }
+
     let (answered, _) = load.finish();
     assert!(answered >= 3 * (50 + 2 * 3 * 60), "{answered}");
 }

@@ -1,5 +1,5 @@
-//! This program reads what every release has written (docs/reference/compatibility.md). Each folder
-//! of `tests/fixtures/samples` has the samples of one release, and its README describes them.
+//! This build reads what every release has written (see docs/reference/compatibility.md).
+//! `tests/fixtures/samples` has one directory per release, described in its README.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -20,8 +20,7 @@ use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use serde_json::Value;
 use system_tests::{Scratch, Up, finish, root, run, unicast_config};
 
-/// Environment variable with which the test rewrites the descriptions of datagrams, but never their
-/// bytes.
+/// Set this variable to regenerate the datagram descriptions. Their bytes are never rewritten.
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
 /// Time at which the sealed samples are opened, in microseconds since 1970.
@@ -51,17 +50,15 @@ fn unpack(file: &Path) -> Scratch {
 fn configure(scratch: &Scratch, nodes: usize, data: &str) -> String {
     let mut config = unicast_config(nodes);
     config.durability = Some(Durability::Os);
-    (config.data_dir, config.key_file) = (
-        Some(scratch.path(data).into()),
-        Some(scratch.path("cluster.key").into()),
-    );
+    config.data_dir = Some(scratch.path(data).into());
+    config.key_file = Some(scratch.path("cluster.key").into());
     fs::write(scratch.path("cluster.toml"), config.to_toml()).expect("the file can be written");
     config.key_file = Some(scratch.path("alice.key").into());
     fs::write(scratch.path("alice.toml"), config.to_toml()).expect("the file can be written");
     scratch.path("cluster.toml")
 }
 
-/// Checks the pairs that `tests/fixtures/samples/make` has written before the backup.
+/// Checks the entries that `tests/fixtures/samples/make` wrote before the backup.
 fn assert_has_pairs(cluster: &Up, visits: &str) {
     for number in [1, 150, 300] {
         assert_eq!(
@@ -77,7 +74,7 @@ fn a_node_continues_from_the_data_directory_of_every_release() {
     for release in releases() {
         let scratch = unpack(&release.join("cluster.tar.gz"));
         let cluster = Up::start(&["--config", &configure(&scratch, 1, "data")]);
-        // The last two increments are only in the journal.
+        // The last two increments are only in the WAL.
         assert_has_pairs(&cluster, "4");
         let as_reader = |arguments: &[&str]| {
             run([&["kv", "--config", &scratch.path("alice.toml")], arguments].concat())
@@ -127,8 +124,8 @@ fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fi
     }
 }
 
-/// Restores the backup of `app` from before the first release. Returns the directory of the
-/// restored cluster, and the path of its configuration.
+/// Restores a pre-release backup of `app`. Returns the restored cluster's directory and the path of
+/// its configuration.
 pub(crate) fn restore_earlier_backup(app: &str) -> (Scratch, String) {
     let scratch = unpack(&root().join("tests/fixtures/samples/earlier-backups.tar.gz"));
     let config = configure(&scratch, 3, "restored");
@@ -151,16 +148,20 @@ fn a_backup_of_commit_6e648bc2_is_restored() {
     assert_has_pairs(&Up::start(&["--config", &config]), "2");
 }
 
-/// Collects the paths of all fields, as `jq` writes them.
+/// Collects the paths of all fields in `jq` syntax.
 fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     found.insert(path.to_owned());
     match value {
-        Value::Array(items) => items
-            .iter()
-            .for_each(|item| fields(&format!("{path}[]"), item, found)),
-        Value::Object(all) => all
-            .iter()
-            .for_each(|(name, value)| fields(&format!("{path}.{name}"), value, found)),
+        Value::Array(items) => {
+            for item in items {
+                fields(&format!("{path}[]"), item, found);
+            }
+        }
+        Value::Object(object) => {
+            for (name, value) in object {
+                fields(&format!("{path}.{name}"), value, found);
+            }
+        }
         _ => {}
     }
 }
@@ -180,7 +181,7 @@ fn keys(scratch: &Scratch, name: &str) -> Keys {
         .expect("it has keys")
 }
 
-/// Decodes a sample of a layer. Checks that this program encodes the result as the same bytes.
+/// Decodes and describes a sample, and checks that re-encoding it gives the same bytes.
 fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
     let (description, encoded) = match layer {
         "packet" => {
@@ -253,6 +254,7 @@ fn the_datagrams_of_every_release_keep_their_meaning() {
                 messages.insert(bytes[1], bytes);
             }
         }
+
         if env::var_os(UPDATE).is_some() {
             fs::write(&file, &described).unwrap();
         }
@@ -262,6 +264,7 @@ fn the_datagrams_of_every_release_keep_their_meaning() {
                 "if only a name has changed, run this test with {UPDATE}=1"
             );
         }
+
         assert!(keys(&scratch, "gateway.key").role_status().is_ok());
         assert!(
             keys(&scratch, "aggregator.key")
@@ -269,6 +272,7 @@ fn the_datagrams_of_every_release_keep_their_meaning() {
                 .is_ok()
         );
     }
+
     for kind in (0..=u8::MAX).filter(|kind| !messages.contains_key(kind)) {
         let mut bytes = messages[&1].to_vec();
         bytes[1] = kind;
@@ -294,6 +298,7 @@ fn the_promised_metrics_exist_and_are_all_that_alerts_and_dashboard_use() {
         };
         series.map(metric).collect()
     };
+
     let promised = names("docs/reference/compatibility.md");
     let all = names("docs/reference/metrics.md");
     assert!(!promised.is_empty());
@@ -301,6 +306,7 @@ fn the_promised_metrics_exist_and_are_all_that_alerts_and_dashboard_use() {
         Vec::from_iter(promised.difference(&all)),
         [] as [&String; 0]
     );
+
     for file in [
         "deploy/prometheus/alerts.yml",
         "deploy/grafana/hovercraft.json",

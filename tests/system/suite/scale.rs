@@ -1,4 +1,4 @@
-//! `hovercraft bench scale` with short rounds, and the option `--datapath`.
+//! `hovercraft bench scale` with short rounds, and its `--datapath` option.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,7 @@ use system_tests::{Scratch, items, run};
 
 #[test]
 fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
-    // SAFETY: the call has no arguments, and cannot fail.
-    require!(
-        "root",
-        holds(
-            unsafe { libc::geteuid() } == 0,
-            "only root can run `bench scale`"
-        )
-    );
+    require!("root", holds(is_root(), "only root can run `bench scale`"));
     require!(
         "namespaces",
         runs("unshare --net ip link add trial type bridge")
@@ -41,8 +34,8 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
             system["gain"]["median"].as_f64() > Some(0.0) && used("link") > 0.0,
             "{system}"
         );
-        // Without its cgroup, a node would take up to six times its share. A busy machine only
-        // lowers the figure.
+        // Without its cgroup, a node would use up to six times its share. A busy machine can only
+        // lower the figure.
         assert!(
             used("processor") > 0.0 && used("processor") < 2.0,
             "{system}"
@@ -51,7 +44,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
     for name in ["scale.json", "scale.svg"] {
         assert!(Path::new(&out).join(name).exists(), "{name}");
     }
-    // Another run on this machine may have cgroups, but its program is alive.
+    // Concurrent runs may have cgroups too, but their creators are still alive.
     let cgroups = fs::read_dir(orphan.parent().expect("a cgroup is in a directory"))
         .expect("root may read it");
     for name in cgroups
@@ -63,7 +56,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
             .and_then(|rest| rest.split('-').next());
         assert!(
             creator.is_none_or(|pid| Path::new("/proc").join(pid).exists()),
-            "the cgroup {name} is left"
+            "the cgroup {name} was left behind"
         );
     }
 }
@@ -139,7 +132,7 @@ fn xdp_is_compared_with_linux_and_uses_its_rings() {
 fn failover_is_measured_on_xdp() {
     require!("xdp", can_use_xdp());
 
-    // The second repetitions need the processes that have replaced the killed ones.
+    // The second repetition exercises the replacements of the killed processes.
     let arguments = "bench failover --datapath xdp --mode hovercraft++ --kinds crash,aggregator \
                      --repetitions 2 --rate 1k --json";
     let results = &run(arguments.split(' ')).json()["results"];
@@ -150,11 +143,15 @@ fn failover_is_measured_on_xdp() {
     );
 }
 
+fn is_root() -> bool {
+    // SAFETY: `geteuid` has no preconditions and cannot fail.
+    unsafe { libc::geteuid() == 0 }
+}
+
 /// Checks for root, for namespaces with veth interfaces, and for the capabilities that XDP needs.
 fn can_use_xdp() -> Result<(), String> {
-    // SAFETY: the call has no arguments, and cannot fail.
     holds(
-        unsafe { libc::geteuid() } == 0 && hovercraft_platform::has_linux(),
+        is_root() && hovercraft_platform::has_linux(),
         "it needs root on Linux",
     )?;
     runs("unshare --net ip link add trial type veth")?;
@@ -171,7 +168,7 @@ fn can_use_xdp() -> Result<(), String> {
     )?)
 }
 
-/// Creates a cgroup with the cpu controller, like one that a killed `bench scale` has left.
+/// Creates a cgroup with the cpu controller, as a killed `bench scale` would leave behind.
 fn orphan() -> Result<PathBuf, &'static str> {
     for (root, quota) in [
         ("/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"),

@@ -1,6 +1,5 @@
-//! Attacks on a running cluster. The attackers are processes without its key, on the same machine,
-//! and clients with a key of their own. `docs/operations/security.md` lists all attackers and their
-//! tests.
+//! Attacks on a running cluster by local processes without its key, and by clients with limited
+//! keys. docs/operations/security.md lists all attackers and their tests.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -28,11 +27,11 @@ use system_tests::{
     until,
 };
 
-/// Time after which no reply is to be expected. The nodes answer within a millisecond.
+/// How long to wait before concluding that no reply is coming. Nodes answer within a millisecond.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// A socket that can send to the nodes, also by multicast.
-fn stranger(config: &ClusterConfig) -> UdpSocket {
+/// Opens a socket that can send to the nodes, including by multicast.
+fn attacker_socket(config: &ClusterConfig) -> UdpSocket {
     let socket = config
         .request_fan_out()
         .sender_socket(TTL_DEFAULT)
@@ -56,7 +55,7 @@ fn packet(kind: MessageType, policy: Policy, extensions: Extensions, body: &[u8]
     packets.remove(0)
 }
 
-/// Number of bytes that arrive until nothing arrives any more.
+/// Counts the bytes received until the socket falls silent.
 fn received(socket: &UdpSocket) -> usize {
     let mut buffer = [0; 65_536];
     let mut total = 0;
@@ -69,7 +68,7 @@ fn received(socket: &UdpSocket) -> usize {
     }
 }
 
-/// Terms of the nodes. An election changes them.
+/// Returns the nodes' terms, which reveal any election.
 fn terms(up: &Up) -> Vec<u64> {
     items(&up.status()["nodes"])
         .iter()
@@ -77,16 +76,16 @@ fn terms(up: &Up) -> Vec<u64> {
         .collect()
 }
 
-/// A process without the key sends everything that has effects in a cluster without keys. These are
-/// messages that remove nodes or ask for votes, commands of operators, and requests that claim a
-/// key.
+/// A process without the key sends everything that would affect an insecure cluster: messages that
+/// remove nodes or request votes, operator commands, and requests that claim a key.
 #[test]
 fn a_stranger_changes_nothing_and_gets_no_reply() {
     let up = Up::with_stable_leader(FanOut::Unicast);
     up.set("balance", "100");
     let config = up.config();
     let before = terms(&up);
-    let socket = stranger(&config);
+
+    let socket = attacker_socket(&config);
     let own = Address::from(socket.local_addr().expect("the socket has an address"));
     let me = MemberId::new(NodeId(9), Incarnation(1));
     let addresses = Addresses {
@@ -104,6 +103,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
         .members_by_leader(Duration::from_secs(30))
         .unwrap()
         .precondition();
+
     let mut sent = 0;
     for entry in &config.nodes {
         let removed = Membership {
@@ -134,6 +134,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
                 .send_to(&packet, entry.peers)
                 .expect("the datagram can be sent");
         }
+
         let admin = Extensions {
             admin: true,
             ..Extensions::default()
@@ -194,8 +195,13 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
             }
         }
     }
+
     assert!(sent > 1000);
-    assert_eq!(received(&socket), 0, "a stranger gets no reply");
+    assert_eq!(
+        received(&socket),
+        0,
+        "an unauthenticated peer gets no reply"
+    );
     assert_eq!(up.get("balance"), "100");
     assert_eq!(terms(&up), before, "no election took place");
     assert!(up.ids().into_iter().all(|id| alive(up.pid(id))));
@@ -207,7 +213,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
     ) > 100));
 }
 
-/// Every process of a machine can join a multicast group.
+/// Any local process can join a multicast group.
 #[test]
 fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
     if !multicast_works() {
@@ -222,6 +228,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
         .expect("every process can join the group");
     ear.set_read_timeout(Some(SILENCE))
         .expect("the timeout is valid");
+
     up.kv(&["incr", "account", "100"]).good();
     let mut seen = Vec::new();
     let mut buffer = [0; 65_536];
@@ -234,7 +241,8 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
             .iter()
             .any(|packet| packet.windows(7).any(|window| window == b"account"))
     );
-    let socket = stranger(&config);
+
+    let socket = attacker_socket(&config);
     let mut sent = 0;
     for packet in &seen {
         sent += socket
@@ -246,7 +254,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
                 .expect("the datagram can be sent");
         }
     }
-    // A node that has just started may not have accepted a packet yet. Then it asks for a proof.
+    // A freshly started node that hasn't accepted a packet yet may reply by asking for a proof.
     assert!(
         received(&socket) < sent,
         "recorded requests cannot be used to flood a victim"
@@ -254,8 +262,8 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
     assert_eq!(up.get("account"), "100");
 }
 
-/// Another user runs the ordinary program. Without the key file of the cluster, it creates a key of
-/// its own, which opens nothing.
+/// Without the cluster's key file, another user's `hovercraft` creates its own key, which grants
+/// nothing.
 #[test]
 fn the_program_of_another_user_has_no_access() {
     let up = Up::start(&["--fan-out", "unicast"]);
@@ -269,6 +277,7 @@ fn the_program_of_another_user_has_no_access() {
         ..up.config()
     };
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
+
     let backup = scratch.path("backup");
     for command in [
         &["kv", "get", "secret", "--timeout", "1"][..],
@@ -288,7 +297,7 @@ fn the_program_of_another_user_has_no_access() {
     assert_eq!(up.members()["members"].as_array().map(Vec::len), Some(3));
 }
 
-/// Another user has prepared the temporary directory before an administrator starts a node.
+/// Another user plants a symlink in the temporary directory before an administrator starts a node.
 #[test]
 fn nothing_is_written_through_the_link_of_another_user() {
     let scratch = Scratch::new();
@@ -305,6 +314,7 @@ fn nothing_is_written_through_the_link_of_another_user() {
         "root",
         std::os::unix::fs::lchown(&link, Some(uid + 1), None)
     );
+
     let path = scratch.path("config.toml");
     let config = local_config(3);
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
@@ -322,7 +332,7 @@ fn nothing_is_written_through_the_link_of_another_user() {
     );
 }
 
-/// Files of a cluster are for its owner alone, whatever the permissions of the directory.
+/// A cluster's files are private to its owner, whatever the parent directory's permissions.
 #[test]
 fn other_users_can_read_no_file_of_a_cluster() {
     let scratch = Scratch::new();
@@ -351,7 +361,6 @@ fn other_users_can_read_no_file_of_a_cluster() {
     }
 }
 
-/// A client with a limited key can do what the key permits, and nothing else.
 #[test]
 fn a_key_gives_only_its_rights() {
     let up = Up::start(&["--fan-out", "unicast"]);
@@ -359,11 +368,11 @@ fn a_key_gives_only_its_rights() {
     let scratch = Scratch::new();
     let cluster = up.directory.join("run/key");
     let cluster = cluster.to_str().expect("the path is text");
-    let config_with = |name: &str, rights: &[&str]| {
+    let config_with = |name: &str, permissions: &[&str]| {
         let key = scratch.path(&format!("{name}.key"));
         let path = scratch.path(&format!("{name}.toml"));
         let command = ["key", "client", name, "--cluster", cluster, "--out", &key];
-        run(command.iter().chain(rights).copied()).good();
+        run(command.iter().chain(permissions).copied()).good();
         let config = ClusterConfig {
             key_file: Some(key.into()),
             ..up.config()
@@ -371,6 +380,7 @@ fn a_key_gives_only_its_rights() {
         std::fs::write(&path, config.to_toml()).expect("the file can be written");
         path
     };
+
     let reader = config_with("reader", &["--read"]);
     let writer = config_with("writer", &[]);
     assert_eq!(
@@ -384,9 +394,10 @@ fn a_key_gives_only_its_rights() {
         run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(),
         "3"
     );
+
     let refused = run(["cluster", "remove", "3", "--config", &writer]);
     assert!(
-        refused.bad(1).contains("no right to operate"),
+        refused.bad(1).contains("no permission to operate"),
         "{refused:?}"
     );
     let refused = run(["node", "--id", "1", "--config", &writer]);
@@ -394,6 +405,7 @@ fn a_key_gives_only_its_rights() {
         refused.code != Some(0) && refused.stderr.contains("use the cluster's key file"),
         "{refused:?}"
     );
+
     let says = |command: &[&str], cause: &str| {
         let refused = run(command
             .iter()
@@ -404,11 +416,11 @@ fn a_key_gives_only_its_rights() {
             "{refused:?}"
         );
     };
-    says(&["cluster", "wait"], "no right to operate");
-    // Any key may ask for the members, but for nothing else about them.
+    says(&["cluster", "wait"], "no permission to operate");
+    // Any key may list the members, but not their state.
     let limited = run(["status", "--config", &writer, "--timeout", "30"]);
     assert!(
-        limited.bad(1).contains("no right to operate"),
+        limited.bad(1).contains("no permission to operate"),
         "{limited:?}"
     );
     assert_eq!(limited.stdout.matches("voter").count(), 3, "{limited:?}");
@@ -419,8 +431,9 @@ fn a_key_gives_only_its_rights() {
     assert!(
         run(["doctor", "--config", &writer, "--json"])
             .stdout
-            .contains("no right to operate")
+            .contains("no permission to operate")
     );
+
     up.cluster(&["revoke", "writer"]).good();
     up.cluster(&["wait", "--timeout", "60"]).good();
     for command in [
@@ -434,6 +447,7 @@ fn a_key_gives_only_its_rights() {
         run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(),
         "3"
     );
+
     up.cluster(&["revoke", "writer", "--undo"]).good();
     until("all nodes accept the key", || {
         run(["kv", "--config", &writer, "set", "a", "5"]).code == Some(0)
@@ -470,6 +484,7 @@ fn a_key_warns_before_it_expires_and_then_names_the_cause() {
         .unwrap();
         path
     });
+
     let warned = run(["kv", "--timeout=30", "--config", &soon, "set", "a", "1"]);
     assert!(
         warned.code == Some(0) && warned.stderr.contains("expires in 24 hours"),
@@ -483,7 +498,7 @@ fn a_key_warns_before_it_expires_and_then_names_the_cause() {
     ] {
         let refused = run(command.iter().copied().chain(["--config", &past]));
         assert!(
-            refused.bad(1).contains("has expired") && refused.stdout.is_empty(),
+            refused.bad(1).contains("expired") && refused.stdout.is_empty(),
             "{refused:?}"
         );
     }
@@ -502,6 +517,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     )
     .unwrap();
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o777)).unwrap();
+
     for command in [
         &["kv", "get", "a"][..],
         &["status"],
@@ -518,8 +534,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     assert!(!std::path::Path::new(&chosen).exists());
 }
 
-/// The steps of `docs/operations/keys.md`. Clients with old keys work until they are replaced by
-/// ones with new keys.
+/// Follows docs/operations/keys.md. Clients with the old key keep working until it is dropped.
 #[test]
 fn keys_are_replaced_under_load() {
     let mut config = ClusterConfig {
@@ -529,11 +544,9 @@ fn keys_are_replaced_under_load() {
     config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
     let scratch = Scratch::new();
-    let (key, old_key, old) = (
-        cluster.config.key_file.clone().unwrap(),
-        scratch.path("key"),
-        scratch.path("old.toml"),
-    );
+    let key = cluster.config.key_file.clone().unwrap();
+    let old_key = scratch.path("key");
+    let old = scratch.path("old.toml");
     std::fs::copy(&key, &old_key).unwrap();
     std::fs::write(
         &old,
@@ -544,10 +557,12 @@ fn keys_are_replaced_under_load() {
         .to_toml(),
     )
     .unwrap();
+
     cluster.start_each(1..=3);
     let new = cluster.path();
     let load = Load::pipelined(&cluster.config.client_options(), 2, 2);
     load.answered(10);
+
     let mut take = |step, is_served: &dyn Fn()| {
         run(["key", "replace", step, "--cluster", key.to_str().unwrap()]).good();
         for id in 1..=3 {
@@ -559,9 +574,11 @@ fn keys_are_replaced_under_load() {
             is_served();
         }
     };
+
     take("add", &|| load.answered(10));
     take("use", &|| load.answered(10));
     load.finish();
+
     let increment = |config: &str, seconds: &str| {
         run(["kv", "--config", config, "incr", "n", "--timeout", seconds])
     };
@@ -573,7 +590,7 @@ fn keys_are_replaced_under_load() {
     assert_eq!(increment(new.to_str().unwrap(), "60").good(), "5");
 }
 
-/// Every user of a machine can connect to a loopback address.
+/// Any local user can connect to a loopback address.
 #[test]
 fn another_user_needs_the_token_for_metrics() {
     let up = Up::start(&["--nodes", "1", "--fan-out", "unicast"]);
@@ -587,9 +604,9 @@ fn another_user_needs_the_token_for_metrics() {
         .unwrap();
     let server = MetricsServer::start(any, Subject::Node(NodeId(1)), options)
         .expect("the server can be started");
-    // A socket belongs to the file system user of the thread that creates it. Only root can change
-    // that.
-    // SAFETY: the call has no preconditions, and concerns only this thread.
+
+    // A socket is owned by the fsuid of the thread that creates it, which only root can change.
+    // SAFETY: `setfsuid` has no preconditions and only affects this thread.
     let set_user = |user| unsafe { libc::setfsuid(user) } as u32;
     for (path, token, is_refused) in [
         ("metrics", "wrong", true),
@@ -617,7 +634,7 @@ fn another_user_needs_the_token_for_metrics() {
     }
 }
 
-/// A forged snapshot that lies in the directory must not get the signature of the next backup.
+/// A forged snapshot planted in the directory must not be signed by the next backup.
 #[test]
 fn a_backup_signs_only_what_it_has_written() {
     let [foreign, own] = [(); 2].map(|()| Up::start(&["--fan-out", "unicast"]));
@@ -627,6 +644,7 @@ fn a_backup_signs_only_what_it_has_written() {
         up.set("a", "1");
         up.cluster(&["backup", &backup]).good();
     }
+
     let keys = own.config().key_source().load().unwrap().unwrap();
     assert!(keys.verify_backup(backup.as_ref()).is_err());
     std::fs::set_permissions(&backup, std::fs::Permissions::from_mode(0o777)).unwrap();

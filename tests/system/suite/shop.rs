@@ -35,7 +35,7 @@ fn no_webhook_is_lost_when_each_process_is_killed() {
     let load = Load::start(&web);
 
     for id in IDS {
-        // The worker holds events that it has read but not delivered. One of the victims runs it.
+        // Make the worker hold undelivered events. In one of the rounds, the victim is running it.
         receiver.start_refusing();
         shop.kill(id);
         receiver.accept();
@@ -212,7 +212,7 @@ impl Shop {
         shop
     }
 
-    /// Changes a top-level key of the file, for processes that start later.
+    /// Sets a top-level configuration key for processes started later.
     fn configure(&mut self, key: &str, value: toml::Value) {
         self.settings.insert(key.to_owned(), value);
         fs::write(
@@ -267,7 +267,7 @@ impl Shop {
 
     fn kill(&mut self, id: u16) {
         self.nodes.signal(id, libc::SIGKILL);
-        self.nodes.ended(id);
+        self.nodes.wait_for_exit(id);
     }
 
     fn restock(&self, item: &str, count: u64) {
@@ -347,7 +347,7 @@ impl Web {
         })
     }
 
-    /// Tries one process after the other, as a load balancer does, until there is a final answer.
+    /// Tries each process in turn, like a load balancer, until one gives a final answer.
     fn retry(&self, first: u16, path: &str, send: impl Fn(&str) -> HttpResult) -> Answer {
         let mut id = first;
         let mut answer = None;
@@ -381,7 +381,7 @@ fn next_process(id: u16) -> u16 {
     id % 3 + 1
 }
 
-/// One customer for each process. Each orders tea in a loop, and checks that it sees its order.
+/// One customer per process, each ordering tea in a loop and checking that it sees its own order.
 struct Load {
     progress: Arc<Progress>,
     customers: Vec<JoinHandle<Vec<u64>>>,
@@ -463,7 +463,7 @@ fn order_tea(web: &Web, home: u16, number: usize) -> u64 {
     id
 }
 
-/// The server that gets the webhooks. Dropping it stops the server.
+/// The server that receives webhooks. It stops on drop.
 struct Receiver {
     url: String,
     inbox: Arc<Mutex<Inbox>>,
@@ -473,7 +473,7 @@ struct Receiver {
 #[derive(Default)]
 struct Inbox {
     orders: BTreeSet<u64>,
-    /// While the receiver refuses webhooks, the number that it has refused.
+    /// `Some(count)` while webhooks are being refused.
     refused: Option<u32>,
 }
 
@@ -501,7 +501,7 @@ impl Receiver {
         }
     }
 
-    /// Starts refusing webhooks, and returns when the worker has one that it must retry.
+    /// Starts refusing webhooks, and waits until the worker has one to retry.
     fn start_refusing(&self) {
         self.inbox.lock().unwrap().refused = Some(0);
         until("a webhook was refused", || {

@@ -1,5 +1,5 @@
-//! `sim`: a run is reproducible in every process, and its command line identifies it. The `lab`
-//! binary simulates the project's own service, and `hovercraft` the bundled ones.
+//! A `sim` run is identified by its command line and reproducible in any process. `lab` simulates
+//! the project's own service, and `hovercraft` the bundled ones.
 
 use lab::swarm::registers;
 use serde_json::Value;
@@ -17,11 +17,11 @@ fn json(args: &str) -> Value {
 fn another_process_reproduces_a_run_from_its_seed() {
     for number in prerequisites::sample(0..4, 1) {
         let report = lab::swarm::run(swarm::seed_of(5, number));
-        let told = json(&format!("sim replay --seed {}", report.seed));
-        assert_eq!(told["trace"], format!("{:016x}", report.trace));
-        assert_eq!(items(&told["recent"]).len(), report.recent.len());
+        let output = json(&format!("sim replay --seed {}", report.seed));
+        assert_eq!(output["trace"], format!("{:016x}", report.trace));
+        assert_eq!(items(&output["recent"]).len(), report.recent.len());
         assert_eq!(
-            told,
+            output,
             json(&format!("sim replay --seed {:#x}", report.seed)),
             "a second process reports the same"
         );
@@ -39,16 +39,17 @@ fn the_replay_command_contains_all_overrides() {
         .expect("`operations` is a quantity");
     overrides.keep_none();
     let case = Case { seed: 7, overrides };
-    let told = json(&format!("sim run {case}"));
+    let output = json(&format!("sim run {case}"));
     assert_eq!(
-        told["replay"],
+        output["replay"],
         format!("{} sim replay {case}", lab::cli::NAME)
     );
     assert_eq!(
-        told["trace"],
+        output["trace"],
         format!("{:016x}", registers().run(&case).trace)
     );
-    assert_ne!(told["trace"], json("sim run --seed 7")["trace"]);
+    assert_ne!(output["trace"], json("sim run --seed 7")["trace"]);
+
     let wrong = run_lab(["sim", "run", "--seed", "7", "--without", "snow"]);
     assert_eq!(wrong.code, Some(2));
     assert!(
@@ -74,6 +75,7 @@ fn a_swarm_continues_from_its_file() {
     };
     let [first, second, other] = ["--seed 3", "", "--seed 4"].map(swarm);
     std::fs::remove_file(&path).expect("the swarm has written its file");
+
     assert_eq!([first.code, second.code, other.code], [0, 0, 2].map(Some));
     assert!(
         second.stdout.starts_with("swarm with seed 3:"),
@@ -91,30 +93,30 @@ fn a_swarm_continues_from_its_file() {
 
 #[test]
 fn a_swarm_of_one_mode_reports_its_coverage() {
-    let told = json("sim swarm --runs 8 --seed 3 --mode raft");
+    let output = json("sim swarm --runs 8 --seed 3 --mode raft");
     assert_eq!(
-        (&told["runs"], &told["modes"]["raft"]),
+        (&output["runs"], &output["modes"]["raft"]),
         (&8.into(), &8.into())
     );
-    assert_eq!(told["failed"], Value::Null);
-    assert!(told["messages"]["append"]["delivered"]["count"].as_u64() > Some(0));
-    assert!(told["counters"]["elections_won"]["runs"].as_u64() > Some(0));
+    assert_eq!(output["failed"], Value::Null);
+    assert!(output["messages"]["append"]["delivered"]["count"].as_u64() > Some(0));
+    assert!(output["counters"]["elections_won"]["runs"].as_u64() > Some(0));
 }
 
 #[test]
 fn the_bundled_services_survive_simulated_faults() {
     for app in ["kv", "locks", "counter"] {
-        let told = run([
+        let output = run([
             "sim", "swarm", "--app", app, "--runs", "4", "--seed", "1", "--json",
         ])
         .json();
         assert_eq!(
-            (&told["runs"], &told["failed"]),
+            (&output["runs"], &output["failed"]),
             (&4.into(), &Value::Null),
             "{app}"
         );
         assert!(
-            told["messages"]["request"]["delivered"]["count"].as_u64() > Some(0),
+            output["messages"]["request"]["delivered"]["count"].as_u64() > Some(0),
             "{app}"
         );
     }

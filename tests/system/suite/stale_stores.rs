@@ -1,4 +1,4 @@
-//! Nodes whose data directory was replaced by an old copy (docs/internals/protocol/restart.md).
+//! Nodes whose data directory was replaced by an old copy. See docs/internals/protocol/restart.md.
 
 use std::fs;
 use std::process::Command;
@@ -16,8 +16,8 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
     (finished.code, finished.stdout.trim().to_owned())
 }
 
-/// The node had acknowledged a write that the copy lacks. With its vote, node 3 could lead without
-/// it.
+/// Node 1 acknowledged a write that is missing from the copy. If it voted, node 3 could become
+/// leader without that write.
 #[test]
 fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
     let config = local_config(3);
@@ -30,6 +30,7 @@ fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
     until("the cluster serves", || {
         kv(&cluster, &["set", "x", "old"]).0 == Some(0)
     });
+
     let data = cluster
         .config
         .node_dir(hovercraft_core::NodeId(1))
@@ -46,9 +47,10 @@ fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
     );
     cluster.start(1);
     cluster.cluster(&["wait", "1", "--timeout", "60"]).good();
+
     assert_eq!(kv(&cluster, &["set", "x", "new"]).0, Some(0));
     cluster.signal(1, libc::SIGKILL);
-    cluster.ended(1);
+    cluster.wait_for_exit(1);
     fs::remove_dir_all(&data).expect("the data can be removed");
     fs::rename(&monday, &data).expect("the copy can be moved");
 
@@ -57,10 +59,11 @@ fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
         cluster.role(1).as_deref() == Some("voter") && cluster.log(1).contains("is no longer used")
     });
     assert!(data.join("old-copy-of-incarnation-1/registers").exists());
+
     // Node 1 has received the write again.
     cluster.cluster(&["wait", "1", "--timeout", "60"]).good();
     cluster.signal(2, libc::SIGKILL);
-    cluster.ended(2);
+    cluster.wait_for_exit(2);
     until("the others serve", || {
         kv(&cluster, &["get", "x"]).0 == Some(0)
     });

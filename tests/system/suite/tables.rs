@@ -1,4 +1,4 @@
-//! The tables of `kv` on real disks (docs/guide/tables.md).
+//! The tables of `kv` on real disks. See docs/guide/tables.md.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -9,15 +9,12 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, run, unicast_config, until};
 
-/// Starts three nodes that take a checkpoint after about 100 entries, and a load with exact
-/// counters.
+/// Starts three nodes that checkpoint about every 100 entries, under a checked load.
 fn start() -> (Nodes, Load) {
     let mut config = unicast_config(3);
     config.durability = Some(Durability::Os);
-    (
-        config.limits.snapshot_bytes,
-        config.client.operation_timeout_ms,
-    ) = (320_000, 600_000);
+    config.limits.snapshot_bytes = 320_000;
+    config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
     let load = Load::pipelined(&cluster.config.client_options(), 3, 4);
@@ -37,7 +34,7 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> Finished {
     .concat())
 }
 
-/// The files of a node with this extension.
+/// Lists a node's snapshot files with the given extension.
 fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
     let all = fs::read_dir(
         cluster
@@ -51,9 +48,9 @@ fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Writes so much that the journal of node 1 no longer has its first entries.
-fn outlast_journal(cluster: &Nodes) {
-    // 144 MB: more than a segment of 64 MiB, and the 64 MiB that a node keeps behind it.
+/// Writes enough for node 1 to delete its first WAL segment.
+fn outlast_wal(cluster: &Nodes) {
+    // 144 MB exceeds a 64 MiB segment plus the 64 MiB that a node retains.
     cluster.write_bulk(24);
     let first = cluster.directory().join("data/node-1/segment-0000000001");
     until("node 1 has removed its first segment", || !first.exists());
@@ -64,7 +61,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
     let (mut cluster, load) = start();
     let value = "precious ".repeat(2000);
     kv(&cluster, &["set", "cold", &value]).good();
-    outlast_journal(&cluster);
+    outlast_wal(&cluster);
     cluster.stop(1);
     assert_eq!(files(&cluster, 1, "snapshot"), [] as [PathBuf; 0]);
 
@@ -89,6 +86,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
                 .expect("it can be written");
         }
     }
+
     cluster.start(1);
     let counters = ["node.snapshots_received", "node.checkpoints_saved"];
     until("node 1 has new tables", || {
@@ -105,7 +103,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
         cluster.log(1)
     );
 
-    // A majority needs node 1, and its state must be equal to that of node 2.
+    // With node 3 down, a majority needs node 1, whose state must match node 2's.
     cluster.kill_all();
     cluster.start_each(1..=2);
     load.answered(200);
@@ -118,17 +116,18 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
 #[ignore = "second tier"]
 fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     let (mut cluster, load) = start();
-    outlast_journal(&cluster);
+    outlast_wal(&cluster);
     cluster.stop(1);
-    files(&cluster, 1, "tables")
-        .iter()
-        .for_each(|path| fs::remove_dir_all(path).expect("it exists"));
+    for path in files(&cluster, 1, "tables") {
+        fs::remove_dir_all(path).expect("it exists");
+    }
     let config = cluster.path().to_string_lossy().into_owned();
     let findings = run(["doctor", "--before-start", "--id", "1", "--config", &config]).stdout;
     assert!(
-        findings.contains("n1 cannot read the snapshot or file of tables"),
+        findings.contains("n1 cannot read the snapshot or table file"),
         "{findings}"
     );
+
     cluster.start(1);
     until("node 1 has new tables", || {
         cluster.counter(1, "node.checkpoints_saved") > 0
@@ -149,6 +148,7 @@ fn the_quota_refuses_growth_and_survives_a_restart() {
             .good()
             .ends_with(" of 0 bytes")
     );
+
     cluster.kill_all();
     cluster.start_each(1..=3);
     assert!(

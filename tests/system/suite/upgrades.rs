@@ -1,5 +1,5 @@
-//! Later programs of a job queue on a cluster that its first program has filled. Each change either
-//! works, or is refused before it does harm. `src/bin/jobs` has the programs.
+//! Upgrades a job queue from its first build to the variants in `src/bin/jobs`. Every change must
+//! either work or be rejected before it does any harm.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use system_tests::{
     Finished, Scratch, book, counter, finish, items, program, unicast_config, until,
 };
 
-/// The difference between the first program and those with an inserted variant.
+/// The error for builds that insert a variant.
 const MOVED: &str =
     "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
 
@@ -60,7 +60,7 @@ fn new_fields_without_snapshots() {
 
 fn add_fields(stored: Stored) {
     let mut cluster = roll("fields", "Audit", stored);
-    // Each node has counted other writes before the change.
+    // Each node counted different writes before the version changed.
     let mut audit = vec!["unknown"; cluster.jobs.len()];
     audit.extend(["client", "1 writes"]);
     cluster.add("first");
@@ -114,7 +114,7 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
     const ROWS: u64 = 30_000;
     const BATCH: u64 = 500;
     let mut cluster = Cluster::stopped(Durability::Os);
-    (1..=3).for_each(|id| cluster.start(id, "rows-1", &[]));
+    cluster.start_all("rows-1");
     let path = cluster.nodes.path();
     let raise = |first: u64, count: u64| {
         let mut command = command("rows-1");
@@ -128,7 +128,10 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
             .arg(&path);
         finish(command, b"").good();
     };
-    (0..ROWS / 2000).for_each(|part| raise(part * 2000, 2000));
+
+    for part in 0..ROWS / 2000 {
+        raise(part * 2000, 2000);
+    }
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let batches = std::thread::scope(|scope| {
         // Half of the rows are never written again.
@@ -140,20 +143,28 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
                 .inspect(|batch| raise(batch * BATCH % (ROWS / 2), BATCH))
                 .count() as u64
         });
+
         let _stop = stop;
         cluster.upgrade(&["hold"]).good();
         for program in ["rows-2", "rows-1", "rows-2"] {
-            (1..=3).for_each(|id| cluster.restart(id, program));
+            for id in 1..=3 {
+                cluster.restart(id, program);
+            }
             cluster.nodes.cluster(&["snapshot"]).good();
             cluster.assert_replicas_agree();
         }
+
         cluster.upgrade(&["release"]).good();
         cluster.wait_for_version(2);
         until("no node needs version 1", || {
             cluster.upgrade(&[]).json()["needs_previous_version"] == false
         });
-        (1..=3).for_each(|id| cluster.restart(id, "rows-3"));
+
+        for id in 1..=3 {
+            cluster.restart(id, "rows-3");
+        }
         cluster.wait_for_version(3);
+
         cluster.nodes.stop(2);
         fs::remove_dir_all(cluster.data(2)).expect("the directory can be removed");
         cluster.start(2, "rows-3", &[]);
@@ -161,19 +172,20 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
         drop(_stop);
         load.join().expect("every write succeeds")
     });
+
     cluster.restart_all("rows-3");
     let sums: [u64; 5] = serde_json::from_value(cluster.call("rows-3", "Sums").json()).unwrap();
     assert_eq!(
         sums[..4],
         [ROWS, ROWS + batches * BATCH, 7 * ROWS, 7 * ROWS]
     );
-    // A row of the first version has 69 bytes with its key, and each new field takes one more.
+    // A version 1 row takes 69 bytes including its key, and each new field adds one.
     assert!((69 * ROWS..=70 * ROWS).contains(&sums[4]), "{sums:?}");
     cluster.assert_replicas_agree();
 }
 
-/// Upgrades a cluster node by node to `new`, with one rollback, and returns when version 2 is in
-/// force. Only that version knows `request`.
+/// Performs a rolling upgrade to `new`, with one rollback, and returns once version 2 is active.
+/// `request` exists only in that version.
 fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
     let mut cluster = Cluster::new(Durability::Os);
     cluster.store(stored);
@@ -182,11 +194,12 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
         cluster.restart(id, new);
         cluster.add("first");
     }
-    // Node 3 has the old program, and node 1 the new one.
+
+    // Node 3 runs the old build and node 1 the new one.
     let refusals = [3, 1].map(|leader| {
         cluster.lead(leader);
         cluster.add("first");
-        // A client that has retransmitted its ClientHello may not learn the difference.
+        // A client that retransmits its ClientHello may not learn what the difference is.
         [(); 3].map(|()| {
             cluster
                 .refusal(new, request)
@@ -202,6 +215,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
             .all(|refusal| *refusal == refusals[0][0]),
         "{refusals:#?}"
     );
+
     cluster.assert_jobs_on_all_nodes("first");
     let status = cluster.nodes.status();
     let versions = |name: &str| [0, 1, 2].map(|node| status["nodes"][node][name].as_u64());
@@ -210,7 +224,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
         ([2, 2, 1].map(Some), [Some(1); 3])
     );
 
-    // The old program continues from the files that the new one has written.
+    // The old build must be able to continue from the files that the new one wrote.
     cluster.store(stored);
     cluster.restart(1, "first");
     cluster.add("first");
@@ -220,8 +234,9 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
     cluster.add("first");
     cluster.restart(3, new);
     cluster.wait_for_version(2);
+
     cluster.nodes.stop(3);
-    cluster.assert_refused_start(3, "first", "this program has only version 1");
+    cluster.assert_refused_start(3, "first", "this build has only version 1");
     cluster.start(3, new, &[]);
     cluster.wait(3);
     cluster
@@ -235,19 +250,19 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
         ("inserted", MOVED),
         ("inserted-raised", MOVED),
         ("third", "give the service a `migration` from version 1"),
-        ("other", "does not fit the requests"),
+        ("other", "is incompatible with the requests"),
         (
             "book",
-            "the cluster has the service `jobs`, but this program has `book`",
+            "the cluster runs the service `jobs`, but this build has `book`",
         ),
         ("tagged", "the requests of the service cannot be encoded"),
     ];
     for stored in [Stored::InLog, Stored::InSnapshots] {
         cluster.store(stored);
         cluster.nodes.stop(1);
-        incompatibilities
-            .iter()
-            .for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
+        for (program, why) in incompatibilities {
+            cluster.assert_refused_start(1, program, why);
+        }
         cluster.start(1, "first", &[]);
         cluster.wait(1);
     }
@@ -260,12 +275,12 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
             let check = cluster.check(program, source);
             assert!(check.bad(1).contains(why), "{program}: {check:?}");
         }
-        ["first", "fields", "migrated"]
-            .iter()
-            .for_each(|program| _ = cluster.check(program, source).good());
+        for program in ["first", "fields", "migrated"] {
+            cluster.check(program, source).good();
+        }
     }
 
-    // The cluster could decode each of these requests. The first one has the bytes of `Drop`.
+    // The cluster could decode all of these requests. The first one encodes like `Drop`.
     until("a refusal names the difference", || {
         cluster
             .refusal("inserted", r#"{"Peek": "1"}"#)
@@ -296,12 +311,14 @@ fn in_memory_a_program_that_does_not_fit_stops_and_one_that_fits_joins() {
     let log = cluster.failed_start(1, "inserted-raised");
     assert!(log.contains(MOVED), "{log}");
     cluster.add("first");
+
     cluster.start(1, "fields", &[]);
     cluster.wait(1);
     cluster.assert_jobs_on_all_nodes("first");
-    [2, 3]
-        .into_iter()
-        .for_each(|id| cluster.restart(id, "fields"));
+
+    for id in [2, 3] {
+        cluster.restart(id, "fields");
+    }
     cluster.wait_for_version(2);
     cluster.assert_jobs_on_all_nodes("fields");
 }
@@ -316,12 +333,15 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
         log.contains("has changed the behaviour of the service without a higher `VERSION`"),
         "{log}"
     );
+
     cluster.start(1, "first", &[]);
     cluster.wait(1);
     cluster.assert_jobs_on_all_nodes("first");
 
-    // If all nodes get the program together, no replica is left to compare with.
-    (1..=3).for_each(|id| cluster.nodes.stop(id));
+    // If all nodes switch builds together, there is no replica left to compare with.
+    for id in 1..=3 {
+        cluster.nodes.stop(id);
+    }
     let logs = [1, 2, 3].map(|id| cluster.failed_start(id, "forgotten"));
     for (id, log) in (1..).zip(logs) {
         let (_, rest) = log
@@ -330,9 +350,12 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
         let index = rest.split('`').next().expect("`split` returns a part");
         cluster.start(id, "forgotten", &["--accept-changed-replies", index]);
     }
-    // The changed program has taken only jobs 1 to 3, of which job 2 was dropped.
+
+    // The changed build accepts only jobs 1 to 3, of which job 2 was dropped.
     cluster.jobs.retain(|id, _| *id <= 3);
-    (1..=3).for_each(|id| cluster.wait(id));
+    for id in 1..=3 {
+        cluster.wait(id);
+    }
     cluster.assert_jobs_on_all_nodes("first");
     cluster.assert_replicas_agree();
     cluster.restart_all("forgotten");
@@ -351,14 +374,15 @@ fn changed_replies_of_the_leader_are_blamed_on_the_upgrade() {
     diverge_after_a_snapshot(1);
 }
 
-/// Node 1 starts from a snapshot, so no replay shows that its `apply` has changed.
+/// Node 1 starts from a snapshot, so no replay reveals that its `apply` has changed.
 fn diverge_after_a_snapshot(leader: u16) {
     let mut cluster = Cluster::new(Durability::Os);
     cluster.store(Stored::InSnapshots);
     cluster.restart(1, "forgotten");
     cluster.lead(leader);
     let before = cluster.assert_replicas_agree();
-    // The changed program may be the one that replies.
+
+    // The reply may come from the changed build, so don't check it.
     cluster.call("first", r#"{"Add": ["9", "job 9"]}"#).good();
     cluster.jobs.insert(9, "job 9".to_owned());
     let after = (1..=3).filter_map(|id| cluster.nodes.applied(id)).max();
@@ -367,6 +391,7 @@ fn diverge_after_a_snapshot(leader: u16) {
     until("node 1 blames the upgrade", || {
         cluster.nodes.log(1).contains(blame)
     });
+
     let log = cluster.nodes.log(1);
     let affected = log
         .split(blame)
@@ -376,6 +401,7 @@ fn diverge_after_a_snapshot(leader: u16) {
         before < affected && affected <= after,
         "the write is between entries {before:?} and {after:?}: {log}"
     );
+
     cluster.restart(1, "first");
     cluster.assert_jobs_on_all_nodes("first");
 }
@@ -388,6 +414,7 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
     cluster.restart_all("fields");
     cluster.add("fields");
     cluster.refusal("fields", "Audit");
+
     let shown = cluster.upgrade(&[]).json();
     assert_eq!(
         (&shown["held"], &shown["version_in_force"]),
@@ -405,9 +432,9 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
     cluster.call("fields", "Audit").good();
 
     let mut cluster = Cluster::new(Durability::Os);
-    [1, 2]
-        .into_iter()
-        .for_each(|id| cluster.restart(id, "appended"));
+    for id in [1, 2] {
+        cluster.restart(id, "appended");
+    }
     cluster.nodes.stop(3);
     cluster.refusal("appended", "Clear");
     assert!(
@@ -415,11 +442,13 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
             .as_str()
             .is_some_and(|waits| waits.contains("n3"))
     );
+
     cluster.upgrade(&["release", "--without", "3"]).good();
     cluster.jobs.clear();
     assert_eq!(cluster.call("appended", "Clear").json(), json!([]));
+
     let log = cluster.failed_start(3, "first");
-    assert!(log.contains("this program has only version 1"), "{log}");
+    assert!(log.contains("this build has only version 1"), "{log}");
     cluster.start(3, "appended", &[]);
     cluster.wait(3);
     cluster.assert_jobs_on_all_nodes("appended");
@@ -445,7 +474,7 @@ fn the_recorded_first_version_tells_the_same_programs_apart() {
     assert!(record("tagged").bad(1).contains("cannot be encoded"));
 }
 
-/// The command that runs a program of the job queue, or `book`.
+/// Returns a command for a variant of the job queue, or for `book`.
 fn command(name: &str) -> Command {
     let mut command = Command::new(match name {
         "book" => book(),
@@ -456,10 +485,10 @@ fn command(name: &str) -> Command {
     command
 }
 
-/// Three nodes, and the jobs that they must have.
+/// Three nodes, and the jobs they are expected to have.
 struct Cluster {
     nodes: Nodes,
-    /// The texts of the jobs by their ids.
+    /// Job texts by id.
     jobs: BTreeMap<u32, String>,
     last_id: u32,
 }
@@ -470,7 +499,7 @@ impl Cluster {
             durability: Some(durability),
             ..unicast_config(3)
         };
-        // Otherwise the leader of an idle cluster gives all replies.
+        // Otherwise the leader of an idle cluster would send every reply.
         config.replier_choice = ReplierChoice::Random;
         config.client.direct_reads = false;
         Self {
@@ -480,11 +509,13 @@ impl Cluster {
         }
     }
 
-    /// Starts the first program, adds six jobs, and drops two of them.
+    /// Starts the `first` build, adds six jobs and drops two of them.
     fn new(durability: Durability) -> Self {
         let mut cluster = Self::stopped(durability);
-        (1..=3).for_each(|id| cluster.start(id, "first", &[]));
-        (0..6).for_each(|_| cluster.add("first"));
+        cluster.start_all("first");
+        for _ in 0..6 {
+            cluster.add("first");
+        }
         for id in [2, 5] {
             cluster.jobs.remove(&id);
             assert_eq!(
@@ -510,7 +541,13 @@ impl Cluster {
         self.nodes.start_program(id, command(program), options);
     }
 
-    /// Waits until a node takes its full part.
+    fn start_all(&mut self, program: &str) {
+        for id in 1..=3 {
+            self.start(id, program, &[]);
+        }
+    }
+
+    /// Waits until a node is ready.
     #[track_caller]
     fn wait(&self, id: u16) {
         self.nodes.cluster(&["wait", &id.to_string()]).good();
@@ -527,26 +564,25 @@ impl Cluster {
     #[track_caller]
     fn restart_all(&mut self, program: &str) {
         self.nodes.kill_all();
-        (1..=3).for_each(|id| self.start(id, program, &[]));
+        self.start_all(program);
         self.nodes.cluster(&["wait"]).good();
     }
 
-    /// Starts a node that must end because its program does not fit. Returns the log of this start.
+    /// Starts a node that must exit because its build is incompatible. Returns what it logged.
     #[track_caller]
     fn failed_start(&mut self, id: u16, program: &str) -> String {
         let earlier = self.nodes.log(id).len();
         self.start(id, program, &[]);
-        let code = self.nodes.ended(id);
+        let code = self.nodes.wait_for_exit(id);
         let log = self.nodes.log(id).split_off(earlier);
         assert!(
             code == Some(78) && !log.contains("panicked"),
-            "{program} has ended with {code:?}: {log}"
+            "{program} exited with {code:?}: {log}"
         );
         log
     }
 
-    /// Asserts that a program says `why` it does not start, and leaves the node's files as they
-    /// are.
+    /// Asserts that a build refuses to start, logs `why`, and leaves the node's files untouched.
     #[track_caller]
     fn assert_refused_start(&mut self, id: u16, program: &str, why: &str) {
         let before = files(&self.data(id));
@@ -565,7 +601,7 @@ impl Cluster {
         self.nodes.cluster(&["transfer", &id.to_string()]).good();
     }
 
-    /// With [`Stored::InSnapshots`], returns when every node has a snapshot of the present state.
+    /// With [`Stored::InSnapshots`], makes every node take a snapshot and waits for that.
     #[track_caller]
     fn store(&self, stored: Stored) {
         if stored == Stored::InLog {
@@ -581,7 +617,7 @@ impl Cluster {
         });
     }
 
-    /// Runs a command of a program against this cluster.
+    /// Runs one of a build's commands against this cluster.
     fn run(&self, program: &str, arguments: &[&str]) -> Finished {
         let mut command = command(program);
         command
@@ -609,13 +645,13 @@ impl Cluster {
 
     #[track_caller]
     fn wait_for_version(&self, version: u32) {
-        until("all nodes have the version in force", || {
+        until("the version is active on all nodes", || {
             let status = self.nodes.status();
             (0..3).all(|node| status["nodes"][node]["version_in_force"] == version)
         });
     }
 
-    /// Adds a job with the client of a program, and checks the reply.
+    /// Adds a job using a build's client, and checks the reply.
     #[track_caller]
     fn add(&mut self, program: &str) {
         self.last_id += 1;
@@ -651,7 +687,9 @@ impl Cluster {
         let before = self.nodes.status();
         let reads = "applier.reads_executed";
         until("every node has executed a read", || {
-            (0..3).for_each(|_| assert_eq!(self.call(program, "List").json(), *jobs));
+            for _ in 0..3 {
+                assert_eq!(self.call(program, "List").json(), *jobs);
+            }
             let now = self.nodes.status();
             (1..=3).all(|id| counter(&now, id, reads) > counter(&before, id, reads))
         });
@@ -679,7 +717,7 @@ impl Cluster {
     }
 }
 
-/// The contents of all files below `directory`.
+/// Reads all files under `directory`.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(directory).into_iter().flatten() {

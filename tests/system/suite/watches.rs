@@ -1,4 +1,4 @@
-//! `hovercraft kv watch`, and values that expire, while the leader dies.
+//! `hovercraft kv watch` and expiring values, across a leader failure.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -12,11 +12,12 @@ fn a_watch_prints_each_change_once_while_the_leader_dies() {
     let up = Up::start(&[]);
     up.set("a/0", "before");
     let watch = Watch::start(&up, "a/");
+
     for number in 1..=CHANGES {
         if number == CHANGES / 2 {
             up.kill(up.leader());
         }
-        // The value names the change, so that a missing or repeated one shows.
+        // Each change has a distinct value, so a missing or repeated one is detected.
         assert_eq!(
             up.kv(&["--timeout", "60", "incr", "a/n"]).good(),
             number.to_string()
@@ -26,6 +27,7 @@ fn a_watch_prints_each_change_once_while_the_leader_dies() {
         }
     }
     up.kv(&["del", "a/n"]).good();
+
     for number in 1..=CHANGES {
         assert_eq!(watch.next_line(), format!("set\ta/n\t{number}"));
     }
@@ -58,7 +60,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Returns when the watch has begun.
+    /// Returns once the watch is established.
     fn start(up: &Up, prefix: &str) -> Self {
         let mut command = Command::new(program());
         command
@@ -71,8 +73,10 @@ impl Watch {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("the program can be started");
-        let [(sender, lines), (begin, begun)] = [mpsc::channel(), mpsc::channel()];
+            .expect("the process can be started");
+
+        let (sender, lines) = mpsc::channel();
+        let (begin, begun) = mpsc::channel();
         let stdout = BufReader::new(child.stdout.take().expect("the stream is piped"));
         let stderr = BufReader::new(child.stderr.take().expect("the stream is piped"));
         std::thread::spawn(move || {
@@ -87,9 +91,10 @@ impl Watch {
                 .map_while(Result::ok)
                 .try_for_each(|line| begin.send(line))
         });
+
         let first = begun
             .recv_timeout(HANG)
-            .expect("the watch says that it has begun");
+            .expect("the watch reports that it has started");
         assert!(first.starts_with("watching"), "{first}");
         Self { child, lines }
     }

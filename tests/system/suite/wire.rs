@@ -1,4 +1,4 @@
-//! Packets that do not come from our clients: requests in the format of the C implementation, and
+//! Packets from other senders than our clients: requests in the C implementation's format, and
 //! garbage.
 
 use std::net::{Ipv4Addr, UdpSocket};
@@ -11,7 +11,7 @@ use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use r2p2::Address;
 use system_tests::{HANG, Up, counter, fresh_directory, local_config, multicast_works, until};
 
-/// A single-packet request as the C implementation sends it: a header of 8 bytes, then the body.
+/// Encodes a single-packet request as the C implementation does: an 8-byte header, then the body.
 fn c_request(policy: u8, rid: u16, body: &[u8]) -> Vec<u8> {
     let [high, low] = rid.to_be_bytes();
     let mut packet = vec![0xcc, 8, policy, 0xc0, high, low, 0, 1];
@@ -37,6 +37,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let up = Up::start(&["--config", path.to_str().expect("the path is text")]);
     up.cluster(&["wait"]).good();
+
     let group = config.request_fan_out();
     let socket = group
         .sender_socket(TTL_DEFAULT)
@@ -65,6 +66,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
         Response::decode(&Bytes::copy_from_slice(&buffer[8..len]))
             .expect("the service's reply is valid")
     };
+
     // Policies REPLICATED and REPLICATED_NO_SIDE_EFFECTS.
     let set = Request::Set {
         key: "k".into(),
@@ -75,8 +77,8 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
         ask(3, 8, &Request::Get { key: "k".into() }),
         Response::Value(Some("v".into()))
     );
-    // Each request is answered once, by one node. A second reply would be taken for the reply to
-    // the next request.
+
+    // Each request must get exactly one reply. A duplicate would be mistaken for the next reply.
     for rid in 100..200 {
         assert_eq!(
             ask(
@@ -90,6 +92,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
             Response::Number(i64::from(rid) - 99)
         );
     }
+
     // Nodes ignore the policy: the service decides whether a request is a write.
     assert_eq!(
         ask(
@@ -122,7 +125,7 @@ impl Noise {
         self.0 >> 33
     }
 
-    /// A datagram of random bytes. Three of four begin with all or part of a correct header.
+    /// Generates a random datagram. Three out of four start with all or part of a valid header.
     fn datagram(&mut self) -> Vec<u8> {
         let len = (self.next() % 1400) as usize;
         let mut bytes: Vec<u8> = (0..len).map(|_| self.next() as u8).collect();
@@ -150,7 +153,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
         let up = Up::start(&["--fan-out", fan_out]);
         up.set("before", "1");
         let config = up.config();
-        let stranger = config
+        let socket = config
             .request_fan_out()
             .sender_socket(TTL_DEFAULT)
             .expect("the socket can be opened");
@@ -164,13 +167,14 @@ fn garbage_at_every_port_is_counted_and_ignored() {
         if fan_out == "multicast" {
             targets.extend([config.request_group, config.peer_group]);
         }
+
         let mut noise = Noise(1);
         until("the garbage has been counted", || {
             // Send a few at a time: a datagram that does not fit into a socket's buffer never
             // reaches the node.
             for _ in 0..AT_A_TIME {
                 for target in &targets {
-                    stranger
+                    socket
                         .send_to(&noise.datagram(), target)
                         .expect("the datagram can be sent");
                 }
@@ -180,6 +184,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
                 .into_iter()
                 .all(|id| counter(&status, id, "protector.packets_refused_unsealed") > ENOUGH)
         });
+
         assert_eq!(up.get("before"), "1");
         up.set("after", "2");
         assert!(
@@ -193,8 +198,8 @@ fn garbage_at_every_port_is_counted_and_ignored() {
 #[test]
 fn empty_and_maximum_length_datagrams_are_ignored() {
     let up = Up::start(&["--fan-out", "unicast"]);
-    let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("the socket can be opened");
-    stranger
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("the socket can be opened");
+    socket
         .set_write_timeout(Some(Duration::from_secs(10)))
         .expect("the timeout is valid");
     for entry in &up.config().nodes {
@@ -207,12 +212,13 @@ fn empty_and_maximum_length_datagrams_are_ignored() {
         .flatten()
         {
             for len in [0, 1, 7, 8, 9, 1472, 1473, 16_384, 65_507] {
-                stranger
+                socket
                     .send_to(&vec![0xcc; len], port)
                     .expect("the datagram can be sent");
             }
         }
     }
+
     up.set("a", "1");
     assert_eq!(up.get("a"), "1");
     assert!(

@@ -1,6 +1,5 @@
-//! Runs chaos on real processes for a given time and seed: see the `chaos` crate.
+//! Command line for the `chaos` crate, which injects faults into a cluster of real processes.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -21,14 +20,14 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use system_tests::{program, signal};
 
 /// Runs a cluster of real processes, each in its own network namespace, and injects faults.
-/// Processes get kill -9, SIGSTOP, lost data and busy processors. Networks get packet loss, delays
-/// and partitions, in one or both directions, for multicast and unicast separately. The aggregator
-/// and the gateway get faults too. Operator commands run meanwhile: restarts, leader transfers,
-/// node replacements and snapshots. Clients send requests all the time, and their observations are
-/// checked.
+/// Processes, including the aggregator and gateway, suffer kill -9, SIGSTOP, data loss and CPU
+/// contention. The network suffers packet loss, delays and one-way or two-way partitions,
+/// separately for multicast and unicast. Meanwhile, an operator restarts and replaces nodes,
+/// transfers leadership and takes snapshots. Clients send requests throughout, and their histories
+/// are checked.
 ///
 /// Requires iproute2, nftables, util-linux, and either root or unprivileged user namespaces. Ctrl-C
-/// ends the faults and checks what happened until then. A second Ctrl-C ends everything at once.
+/// stops injecting faults and checks the run so far. A second Ctrl-C exits immediately.
 #[derive(Parser, Debug)]
 #[command(
     args_override_self = true,
@@ -37,13 +36,13 @@ use system_tests::{program, signal};
                   the permissions for xdp are missing."
 )]
 struct Args {
-    /// Seed for the schedule of faults and for every cluster option that is not given.
+    /// Seed for the fault schedule and for any cluster options not given.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Time in minutes after which no new round begins.
+    /// Minutes after which no new round starts.
     #[arg(long, default_value_t = 5.0)]
     minutes: f64,
-    /// Time in seconds during which a round injects faults. Then everything is healed and checked.
+    /// Seconds of fault injection per round, after which the cluster is healed and checked.
     #[arg(long, default_value_t = 12.0)]
     round: f64,
     /// Initial number of members: 3 to 7.
@@ -73,7 +72,7 @@ struct Args {
     /// Operations in flight per client.
     #[arg(long)]
     in_flight: Option<usize>,
-    /// Inject only these kinds of faults, in every round: kill, pause, ...
+    /// Inject only these kinds of faults, and in every round: kill, pause, ...
     #[arg(long, value_delimiter = ',', value_parser = Kind::parse)]
     only: Vec<Kind>,
     /// Inject all kinds of faults except these.
@@ -82,7 +81,7 @@ struct Args {
     /// Print the report as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Print no progress.
+    /// Don't print progress.
     #[arg(long)]
     quiet: bool,
     /// Keep the directory even if the run passes.
@@ -91,10 +90,10 @@ struct Args {
     /// Directory for logs, histories and the nodes' data [default: a temporary directory].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Path of the `hovercraft` program [default: built from the current sources].
+    /// Path of the `hovercraft` binary [default: built from the current sources].
     #[arg(long)]
     program: Option<PathBuf>,
-    /// Set when this program restarts itself in its namespaces.
+    /// Set when this binary re-executes itself inside the namespaces.
     #[arg(long, hide = true)]
     in_namespaces: bool,
 }
@@ -131,31 +130,33 @@ fn main() -> ExitCode {
         && !network.supports(datapaths)
     {
         eprintln!(
-            "chaos: xdp needs native XDP, which a VXLAN device does not have; choose another \
+            "chaos: xdp needs native XDP, which VXLAN devices don't support; choose another \
              --network"
         );
         return ExitCode::from(2);
     }
-    let done = if args.in_namespaces {
-        inside(args)
+
+    let result = if args.in_namespaces {
+        run_in_namespaces(args)
     } else {
-        outside(&args)
+        supervise(&args)
     };
-    done.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         eprintln!("chaos: {error}");
         ExitCode::FAILURE
     })
 }
 
-/// Restarts this program in namespaces of its own, and waits for it.
-fn outside(args: &Args) -> io::Result<ExitCode> {
+/// Re-executes this binary in new namespaces and waits for it.
+fn supervise(args: &Args) -> io::Result<ExitCode> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     let path = std::env::join_paths(folders).map_err(io::Error::other)?;
-    // SAFETY: no other thread runs yet.
+    // SAFETY: no other threads have been spawned yet.
     unsafe { std::env::set_var("PATH", path) };
-    let words = match namespaces::namespace_command() {
-        Ok(words) => words,
+
+    let unshare = match namespaces::namespace_command() {
+        Ok(unshare) => unshare,
         Err(why) => {
             eprintln!("chaos skipped: {why}");
             return Ok(ExitCode::from(SKIPPED));
@@ -164,30 +165,31 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
     if args.datapaths.is_some_and(Datapaths::has_xdp)
         && let Err(why) = namespaces::check_xdp()
     {
-        eprintln!("chaos skipped: a trial of the xdp datapath has failed: {why}");
+        eprintln!("chaos skipped: the xdp datapath does not work here: {why}");
         return Ok(ExitCode::from(SKIPPED));
     }
+
     let stop = Arc::new(AtomicBool::new(false));
     for number in [SIGINT, SIGTERM] {
         signal_hook::flag::register(number, Arc::clone(&stop))?;
     }
+
     let program = args.program.clone().unwrap_or_else(|| program().to_owned());
     let is_fresh = args.dir.as_ref().is_none_or(|wanted| !wanted.exists());
     let directory = run::make_directory(args.dir.as_deref())?;
-    let mut command = Command::new(&words[0]);
+    let mut command = Command::new(&unshare[0]);
     command
-        .args(&words[1..])
+        .args(&unshare[1..])
         .arg(std::env::current_exe()?)
-        .args(std::env::args_os().skip(1));
-    command.arg("--in-namespaces").args([
-        "--dir".into(),
-        OsString::from(&directory),
-        "--program".into(),
-        fs::canonicalize(program)?.into(),
-    ]);
-    // If this process is killed, so is the process that owns the namespaces, and with it everything
-    // inside them.
-    // The child does not receive Ctrl-C itself; this process forwards each one exactly once.
+        .args(std::env::args_os().skip(1))
+        .arg("--in-namespaces")
+        .arg("--dir")
+        .arg(&directory)
+        .arg("--program")
+        .arg(fs::canonicalize(program)?);
+
+    // The child dies with this process and takes everything in its namespaces with it. It has its
+    // own process group, so Ctrl-C reaches it exactly once, forwarded by us.
     let (mut child, _tether) = hovercraft_platform::child::spawn(command.process_group(0))?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -200,6 +202,7 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
         }
         wait_a_moment();
     };
+
     let passed = status.success();
     if passed && !args.keep {
         if is_fresh {
@@ -228,59 +231,46 @@ fn children(pid: u32) -> Vec<u32> {
         .collect()
 }
 
-/// Executes the run. This is the first process of a PID namespace.
-fn inside(args: Args) -> io::Result<ExitCode> {
+/// Runs as the init process of the PID namespace.
+fn run_in_namespaces(args: Args) -> io::Result<ExitCode> {
     let stop = Arc::new(AtomicBool::new(false));
     for number in [SIGINT, SIGTERM] {
-        // A second signal ends this process, and with it all others in the namespace.
+        // A second signal terminates this process, and with it the whole namespace.
         signal_hook::flag::register_conditional_shutdown(number, 130, Arc::clone(&stop))?;
         signal_hook::flag::register(number, Arc::clone(&stop))?;
     }
-    let Args {
-        seed,
-        nodes,
-        mode,
-        fan_out,
-        network,
-        datapaths,
-        gateway,
-        durability,
-        clients,
-        in_flight,
-        ..
-    } = args;
-    let setup = Setup::draw(
-        seed,
-        Overrides {
-            nodes,
-            mode,
-            fan_out,
-            network,
-            datapaths,
-            gateway,
-            durability,
-            clients,
-            in_flight,
-        },
-    );
+
+    let overrides = Overrides {
+        nodes: args.nodes,
+        mode: args.mode,
+        fan_out: args.fan_out,
+        network: args.network,
+        datapaths: args.datapaths,
+        gateway: args.gateway,
+        durability: args.durability,
+        clients: args.clients,
+        in_flight: args.in_flight,
+    };
+    let setup = Setup::draw(args.seed, overrides);
     let always = !args.only.is_empty();
     let wanted = if always {
         args.only
     } else {
         Kind::ALL.to_vec()
     };
-    let is_left = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);
-    let kinds: Vec<Kind> = wanted.into_iter().filter(is_left).collect();
+    let is_enabled = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);
+    let kinds: Vec<Kind> = wanted.into_iter().filter(is_enabled).collect();
     if kinds.is_empty() {
         return Err(io::Error::other(format!(
             "none of the selected faults applies to this cluster: {setup}"
         )));
     }
-    let of = |seconds: f64| Duration::try_from_secs_f64(seconds).map_err(io::Error::other);
+
+    let duration = |seconds: f64| Duration::try_from_secs_f64(seconds).map_err(io::Error::other);
     let plan = Plan {
         setup,
-        length: of(args.minutes * 60.0)?,
-        round: of(args.round)?,
+        length: duration(args.minutes * 60.0)?,
+        round: duration(args.round)?,
         kinds,
         always,
         program: args.program.unwrap_or_default(),
@@ -288,9 +278,11 @@ fn inside(args: Args) -> io::Result<ExitCode> {
         verbose: !args.quiet,
     };
     let report = run::run(plan, &stop)?;
-    match args.json {
-        true => println!("{}", report.to_json()),
-        false => println!("{report}"),
+
+    if args.json {
+        println!("{}", report.to_json());
+    } else {
+        println!("{report}");
     }
     Ok(if report.passed() {
         ExitCode::SUCCESS

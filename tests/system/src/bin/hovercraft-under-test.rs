@@ -1,4 +1,4 @@
-//! The `hovercraft` program, built together with its tests.
+//! The `hovercraft` binary, built as part of this package so that the tests can run it.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The `lab` binary, built together with its tests.
+//! The `lab` binary, built as part of this package so that the tests can run it.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! Continuous backup, the audit trail, and recovery to a point in time. The recoveries run the
-//! commands of docs/operations/undo.md.
+//! Continuous backup, the audit trail and point-in-time recovery. Recoveries run the commands in
+//! docs/operations/undo.md.
 
 mod object_storage;
 pub(crate) mod site;
@@ -15,7 +15,7 @@ use system_tests::{run, unicast_config, until};
 use self::site::{Build, Incident, Site, block, entry, parse_writes};
 use crate::metrics::{check, free_tcp_ports, try_metrics};
 
-/// The account that undo.md looks at.
+/// The account used in undo.md.
 const ADA: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 const EVE: &str = "00000000-0000-0000-0000-000000000002";
 const LATE: &str = "00000000-0000-0000-0000-000000000003";
@@ -171,7 +171,7 @@ fn bad_input_is_named_and_leaves_no_backup() {
         failed_replay(&site, uncovered, &[]);
     }
 
-    // An archiver with an operator's key writes files that are intact, but not signed.
+    // With only an operator's key, the archiver writes intact but unsigned files.
     let signed = segments(&site).len();
     site.start_archiver_with(&operator_config(&site), &[]);
     increment(&site);
@@ -280,7 +280,7 @@ fn a_gap_is_reported_and_followed_by_a_new_base() {
     increment(&site);
     site.stop_archiver();
 
-    // 144 MB: more than a segment of the WAL, and the 64 MiB that a node keeps before its snapshot.
+    // 144 MB exceeds a WAL segment plus the 64 MiB that a node retains before its snapshot.
     increment(&site);
     site.nodes.write_bulk(24);
     let oldest = site
@@ -403,7 +403,7 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
         site.start_node(id);
         site.nodes.cluster(&["wait", &id.to_string()]).good();
     }
-    // The archiver, which still runs the old build, takes a base of the new version.
+    // The archiver still runs the old build, but takes a base backup of the new version.
     site.await_archiver("base backup written", 2);
     let jobs = site.call(json!({ "Add": { "priority": 1, "id": "3", "text": "new version" } }));
     assert_eq!(
@@ -493,7 +493,7 @@ fn failed_replay(site: &Site, until: &str, options: &[&str]) -> String {
     error
 }
 
-/// Returns a configuration with an operator's key in place of the cluster's.
+/// Writes a configuration that uses an operator's key instead of the cluster's.
 fn operator_config(site: &Site) -> PathBuf {
     let key = site.path("operator.key");
     let cluster_key = site
@@ -529,7 +529,7 @@ fn operator_config(site: &Site) -> PathBuf {
     path
 }
 
-/// Returns the files of entries in an archive of one cluster, oldest first.
+/// Returns the segment files of a single-cluster archive, oldest first.
 fn segments(site: &Site) -> Vec<PathBuf> {
     let list = |directory: PathBuf| {
         fs::read_dir(directory)
@@ -551,7 +551,7 @@ fn first_entry(segment: &Path) -> u64 {
     name(segment).split('-').next().unwrap().parse().unwrap()
 }
 
-/// Whether `text` has the number as a word, so that the padded numbers in file names do not count.
+/// Matches `number` as a whole word, so zero-padded numbers in file names don't count.
 fn has_number(text: &str, number: u64) -> bool {
     text.split(|letter: char| !letter.is_ascii_alphanumeric())
         .any(|word| word == number.to_string())

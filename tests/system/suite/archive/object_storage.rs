@@ -32,7 +32,7 @@ fn an_archive_is_recovered_from_s3() {
     increment(&site);
     site.stop_archiver();
 
-    // The leftovers of a killed archiver.
+    // Simulate the leftovers of a killed archiver.
     let oldest = segments(&site).remove(0);
     fs::write(oldest.with_file_name(".part"), "unfinished").unwrap();
     fs::create_dir_all(site.path("archive/.staging")).unwrap();
@@ -49,7 +49,7 @@ fn an_archive_is_recovered_from_s3() {
     );
     assert!(uploaded.contains(name(&oldest)), "{uploaded}");
 
-    // An empty disk does not empty the bucket, and the copy is enough to recover.
+    // An empty local archive must not empty the bucket, and the copy must suffice for recovery.
     fs::remove_dir_all(site.path("archive")).unwrap();
     fs::create_dir(site.path("archive")).unwrap();
     s3.run(&site, &recipe("Expire"));
@@ -58,7 +58,7 @@ fn an_archive_is_recovered_from_s3() {
     site.replay("end", "first", &[]).good();
     assert_eq!(site.read("first", get("visits")), json!({ "Value": "2" }));
 
-    // Old objects expire once `--keep` has deleted their files, and no others do.
+    // Objects expire only after `--keep` has deleted their local files.
     until("`--keep` has deleted the oldest entries", || {
         increment(&site);
         site.run(&["cluster", "backup", "archive", "--keep", "1ms"])
@@ -86,7 +86,7 @@ fn an_archive_is_recovered_from_s3() {
 /// A SeaweedFS server with its S3 gateway.
 struct S3 {
     process: Process,
-    /// The HTTP and gRPC ports of its four parts.
+    /// HTTP and gRPC ports for each of its four components.
     ports: [u16; 8],
     directory: Scratch,
 }
@@ -139,7 +139,7 @@ impl S3 {
         s3
     }
 
-    /// Runs a script for which this server is rclone's remote `s3`, and returns its output.
+    /// Runs a script with this server as the rclone remote `s3`, and returns its output.
     #[track_caller]
     fn run(&self, site: &Site, script: &str) -> String {
         let endpoint = format!("http://127.0.0.1:{}", self.ports[0]);

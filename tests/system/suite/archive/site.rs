@@ -22,11 +22,11 @@ pub(crate) enum Build {
     Jobs(&'static str),
 }
 
-/// Commands run in a directory of their own, in which the archive is `archive`.
+/// Runs commands in a private working directory, with the archive in `archive`.
 pub(crate) struct Site {
     archiver: Option<Process>,
     pub(crate) nodes: Nodes,
-    /// The build of all processes that start from now on.
+    /// Used for all processes started from now on.
     pub(super) build: Build,
     work: Scratch,
 }
@@ -76,7 +76,7 @@ impl Site {
     pub(crate) fn kill_leader(&mut self) -> u16 {
         let leader = self.nodes.members()["leader"].as_u64().unwrap() as u16;
         self.nodes.signal(leader, libc::SIGKILL);
-        self.nodes.ended(leader);
+        self.nodes.wait_for_exit(leader);
         leader
     }
 
@@ -178,7 +178,7 @@ impl Site {
         self.await_archiver("the archive is up to date", 1);
     }
 
-    /// Waits until the running archiver has logged `text` so many times.
+    /// Waits until the running archiver has logged `text` at least `times` times.
     #[track_caller]
     pub(super) fn await_archiver(&mut self, text: &str, times: usize) {
         until(text, || {
@@ -220,8 +220,8 @@ impl Site {
             .kill();
     }
 
-    /// Runs a block of the documentation, and returns its output. `systemctl` acts on the processes
-    /// of this site, and bash runs all other lines.
+    /// Runs a shell block from the docs and returns its output. `systemctl` lines are emulated on
+    /// this site's processes, and the rest goes to bash.
     #[track_caller]
     pub(crate) fn follow(&mut self, block: &str) -> String {
         let is_systemctl = |line: &str| line.starts_with("systemctl ");
@@ -238,7 +238,7 @@ impl Site {
         output
     }
 
-    /// Runs a block that the page shows for node 1 on each of three nodes.
+    /// Runs a block written for node 1 on each of the three nodes.
     #[track_caller]
     pub(super) fn follow_on_each_node(&mut self, block: &str) {
         let data = self.nodes.config.data_dir.clone().unwrap();
@@ -251,7 +251,8 @@ impl Site {
         }
     }
 
-    /// Follows "Roll back", to the backup `before`. Returns the later writes that it has saved.
+    /// Follows the "Roll back" section to restore the backup `before`. Returns the later writes,
+    /// which that section saves.
     #[track_caller]
     pub(crate) fn roll_back(&mut self, incident: &Incident) -> Vec<Value> {
         self.follow(&incident.block("1. Save the later writes", 0));
@@ -336,7 +337,7 @@ impl Incident {
     }
 }
 
-/// Returns a shell block of a page in docs/operations. `number` counts from the heading.
+/// Returns the `number`th shell block (from 0) under a heading in docs/operations.
 #[track_caller]
 pub(super) fn block(page: &str, heading: &str, number: usize) -> String {
     let text = fs::read_to_string(root().join("docs/operations").join(page)).unwrap();

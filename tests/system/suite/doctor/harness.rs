@@ -1,4 +1,4 @@
-//! A cluster of three nodes under light load, and the checks of its alerts and findings.
+//! A lightly loaded three-node cluster, with assertions on its alerts and findings.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -24,25 +24,25 @@ use crate::metrics::{free_tcp_ports, has_promtool};
 type SharedFault = Arc<Mutex<Option<Fault>>>;
 
 pub(super) struct MonitoredCluster {
-    /// Sets the number of operations in flight. Dropping it ends the load.
+    /// Sets the number of operations in flight. Dropping it stops the load.
     load: Sender<usize>,
     /// The nodes that run in this process.
     threads: Vec<(hovercraft::Node<FaultyService>, SharedFault)>,
-    /// Whether promtool is installed. Without it, only `doctor` checks the cluster.
+    /// Alerts are only checked if promtool is installed.
     checks_alerts: bool,
     pub(super) nodes: Nodes,
 }
 
 impl MonitoredCluster {
-    /// A healthy cluster of durable processes.
+    /// Starts a healthy cluster of durable processes.
     pub(super) fn of_processes() -> Self {
         let mut cluster = Self::new(Durability::Sync);
-        (1..=3).for_each(|id| cluster.nodes.start(id));
+        cluster.nodes.start_each(1..=3);
         cluster.wait_until_healthy();
         cluster
     }
 
-    /// A healthy cluster whose service can get faults.
+    /// Starts a healthy in-process cluster whose service supports fault injection.
     pub(super) fn of_threads() -> Self {
         let mut cluster = Self::new(Durability::Memory);
         for entry in &cluster.nodes.config.nodes {
@@ -63,17 +63,19 @@ impl MonitoredCluster {
 
     fn new(durability: Durability) -> Self {
         let mut config = local_config(3);
-        (config.durability, config.threads, config.spin_us) = (Some(durability), Threads::Two, 0);
+        config.durability = Some(durability);
+        config.threads = Threads::Two;
+        config.spin_us = 0;
         // The real disk may be slow or full, and the machine busy.
         config.data_dir =
             Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
-        (config.timing.tick_ms, config.telemetry.slow_operation_ms) = (20, 500);
-        config
-            .nodes
-            .iter_mut()
-            .zip(free_tcp_ports())
-            .for_each(|(entry, address)| entry.metrics = Some(address));
+        config.timing.tick_ms = 20;
+        config.telemetry.slow_operation_ms = 500;
+        for (entry, address) in config.nodes.iter_mut().zip(free_tcp_ports()) {
+            entry.metrics = Some(address);
+        }
         let nodes = Nodes::new(config);
+
         let mut client: PipelinedClient =
             PipelinedClient::connect(&nodes.config.client_options()).unwrap();
         let (load, changes) = mpsc::channel();
@@ -93,6 +95,7 @@ impl MonitoredCluster {
                 client.poll().expect("the socket works");
             }
         });
+
         Self {
             load,
             threads: Vec::new(),
@@ -106,8 +109,9 @@ impl MonitoredCluster {
     }
 
     pub(super) fn inject(&self, ids: &[usize], fault: Fault) {
-        ids.iter()
-            .for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(fault));
+        for id in ids {
+            *self.threads[id - 1].1.lock().unwrap() = Some(fault);
+        }
     }
 
     /// Blocks the service on all nodes until the result is dropped.
@@ -118,7 +122,7 @@ impl MonitoredCluster {
             .collect()
     }
 
-    /// Starts n3 again, with a command prefix and a configuration of its own.
+    /// Restarts n3 under a wrapper command, with a modified configuration.
     pub(super) fn restart_n3(
         &mut self,
         wrapper: &[OsString],
@@ -141,7 +145,7 @@ impl MonitoredCluster {
         );
     }
 
-    /// `detail` is part of what `doctor` says.
+    /// Waits for the finding `cause`. `detail` must appear in the output of `doctor`.
     pub(super) fn expect_finding(&self, cause: &str, detail: &str, consequences: &[&str]) {
         self.diagnose_until(cause, detail, |found| {
             found.contains(cause)
@@ -151,7 +155,7 @@ impl MonitoredCluster {
         });
     }
 
-    /// Runs `doctor` repeatedly, until its findings and the alerts are both right.
+    /// Polls `doctor` until both its findings and the alerts are as expected.
     fn diagnose_until(
         &self,
         what: &str,
@@ -173,6 +177,7 @@ impl MonitoredCluster {
             let report = &serde_json::from_str::<Value>(&doctor.stdout)
                 .expect("`doctor` prints JSON")["cluster"];
             eprintln!("doctor: {report}");
+
             let problems = report.as_array().unwrap().iter().filter(|finding| {
                 matches!(finding["severity"].as_str(), Some("critical" | "warning"))
             });
@@ -180,7 +185,8 @@ impl MonitoredCluster {
                 .map(|finding| finding["check"].as_str().unwrap().to_owned())
                 .collect();
             assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
-            // An overload is no problem for `doctor`, but it has an alert.
+
+            // Overload is only advice for `doctor`, but it does have an alert.
             let overload = report
                 .as_array()
                 .unwrap()
@@ -191,6 +197,7 @@ impl MonitoredCluster {
                 "{report}"
             );
             causes.extend(overload.map(|_| "Overloaded".to_owned()));
+
             are_right(&causes)
                 && report.to_string().contains(detail)
                 && (!self.checks_alerts
@@ -202,11 +209,9 @@ impl MonitoredCluster {
 impl Drop for MonitoredCluster {
     fn drop(&mut self) {
         self.nodes.kill_all();
-        self.nodes
-            .config
-            .data_dir
-            .iter()
-            .for_each(|directory| _ = fs::remove_dir_all(directory));
+        if let Some(directory) = &self.nodes.config.data_dir {
+            _ = fs::remove_dir_all(directory);
+        }
     }
 }
 
@@ -230,7 +235,7 @@ impl StateMachine for FaultyService {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "a slow service that leaves the processors to other tests"
+        reason = "simulates a slow service without taking CPU time from other tests"
     )]
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {
         self.count += 1;

@@ -1,8 +1,8 @@
-//! For each kind of fault in a running cluster, the right alert fires and `doctor` reports the
-//! right finding.
+//! Injects faults into a running cluster, and checks the alerts that fire and the findings of
+//! `doctor`.
 //!
-//! Every test first sees the cluster without any alert or finding. The fault must then cause its
-//! own alert, and no others except its known consequences.
+//! Every test starts from a cluster with no alerts or findings. The fault must then trigger its own
+//! alert and no others, apart from its known consequences.
 
 mod harness;
 mod prometheus;
@@ -18,21 +18,18 @@ use system_tests::multicast_works;
 
 use self::harness::{Fault, MonitoredCluster};
 
-/// Returns the words of a command prefix, or `None` if its `tool` does not work on this machine.
+/// Splits a wrapper command into words, or returns `None` if `tool` doesn't work on this machine.
 fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
     let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
     let trial = Command::new(&words[0])
         .args(&words[1..])
         .arg("true")
         .output();
-    // A library that cannot be preloaded only causes a warning.
+    // A failed preload only prints a warning.
     let works = trial.is_ok_and(|output| output.status.success() && output.stderr.is_empty());
-    prerequisites::check(
-        tool,
-        works
-            .then_some(words)
-            .ok_or(format!("`{command}` does not work here")),
-    )
+    let why = format!("`{command}` does not work here");
+    prerequisites::check(tool, prerequisites::holds(works, &why))?;
+    Some(words)
 }
 
 #[test]
@@ -69,9 +66,11 @@ fn a_nearly_full_disk() {
     let small = cluster.nodes.directory().join("small");
     disks.mount(&small, 256 << 20);
     cluster.restart_n3(&disks.enter(), |config| {
-        (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true)
+        config.data_dir = Some(small.clone());
+        config.nodes[2].join = true;
     });
     cluster.wait_until_healthy();
+
     let (available, _) = disk_space(&disks.inside(&small)).unwrap();
     fs::write(
         disks.inside(&small).join("ballast"),
@@ -118,7 +117,7 @@ fn a_wrong_clock() {
     cluster.expect_finding("ClockSkew", "n3 is 20.0 s ahead", &[]);
 }
 
-/// The clock of n3 jumps by a day while the node runs, until an operator confirms that.
+/// n3's clock jumps by a day at runtime, and the node rejects that until an operator accepts it.
 #[test]
 #[ignore = "second tier"]
 fn a_clock_that_jumps() {
@@ -135,17 +134,25 @@ fn a_clock_that_jumps() {
             .and_then(|()| fs::rename(&next, &file))
             .unwrap()
     };
+
     set_clock("+0");
     faketime.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()).into());
     cluster.restart_n3(&faketime, |_| {});
     cluster.wait_until_healthy();
+
     set_clock("+1d");
     cluster.expect_finding(
         "ClockJumped",
         "n3 has jumped ahead by 86400 s",
         &["ClockSkew"],
     );
-    assert!(cluster.nodes.log(3).contains("the node refuses the jump"));
+    assert!(
+        cluster
+            .nodes
+            .log(3)
+            .contains("the system clock has jumped; ignoring the jump")
+    );
+
     cluster
         .nodes
         .cluster(&["accept-time", "--timeout", "60"])
@@ -212,6 +219,7 @@ fn alerts_dashboard_and_runbook_agree() {
     let alerts = read("deploy/prometheus/alerts.yml");
     let dashboard = read("deploy/grafana/hovercraft.json");
     let runbook = read("docs/operations/runbook.md");
+
     let rules: Vec<&str> = alerts.split("- alert: Hovercraft").skip(1).collect();
     assert_eq!(rules.len(), runbook.matches("\n## ").count());
     for rule in rules {
@@ -229,6 +237,7 @@ fn alerts_dashboard_and_runbook_agree() {
             "{name} has no test"
         );
     }
+
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
     let metrics = read("docs/reference/metrics.md");
     let both = alerts + &dashboard;

@@ -1,7 +1,8 @@
-//! Evaluates the unchanged alert rules on real metrics.
+//! Evaluates the shipped alert rules against real metrics.
 //!
-//! Alerts wait for minutes, and a test cannot. So two scrapes are continued for a quarter of an
-//! hour of `promtool`'s virtual time: counters keep their measured rates, and gauges their values.
+//! Alerts take minutes to fire, which is too long for a test. We therefore extrapolate two scrapes
+//! over 15 minutes of `promtool`'s virtual time: counters keep their measured rates, and gauges
+//! their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,10 +19,10 @@ const RULES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../deploy/prometheus/alerts.yml"
 );
-/// Ends of the names of metrics that grow with time.
+/// Suffixes of metrics that increase monotonically.
 const GROWING: [&str; 4] = ["_total", "_bucket", "_count", "_log_last_index"];
 
-/// Time and value of each series.
+/// Maps each series to its timestamp and value.
 pub(super) type Scrape = BTreeMap<String, (f64, f64)>;
 
 pub(super) fn scrape(config: &ClusterConfig) -> Scrape {
@@ -41,7 +42,7 @@ pub(super) fn scrape(config: &ClusterConfig) -> Scrape {
     config.nodes.iter().flat_map(of_node).collect()
 }
 
-/// Names of the alerts that fire if the cluster goes on like this.
+/// Returns the alerts that would fire if the trend between the two scrapes continued.
 pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTreeSet<String> {
     let rules = fs::read_to_string(RULES).expect("the rules can be read");
     let used = after.iter().filter(|(series, _)| {
@@ -53,7 +54,7 @@ pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTree
     let series = used.map(|(series, &(time, value))| {
         let name = series.split('{').next().unwrap_or_default();
         let (first, per_second) = match before.get(series) {
-            // Virtual time begins at 0.
+            // Virtual time starts at 0.
             _ if name == "hovercraft_process_time_seconds" => (value - time, 1.0),
             Some((earlier, old)) if GROWING.iter().any(|end| name.ends_with(end)) => {
                 (value, (value - old).max(0.0) / (time - earlier))
@@ -62,15 +63,18 @@ pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTree
         };
         json!({ "series": series, "values": format!("{first}+{}x15", per_second * 60.0) })
     });
-    // The test expects no alert, so that `promtool` lists those that fire.
-    let question = json!({ "expr": "ALERTS{alertstate=\"firing\"}", "eval_time": "15m" });
-    let test = json!({ "interval": "1m", "input_series": series.collect::<Vec<_>>(), "promql_expr_test": [question] });
+
+    // Expecting no alerts makes `promtool` list the ones that fire.
+    let query = json!({ "expr": "ALERTS{alertstate=\"firing\"}", "eval_time": "15m" });
+    let series: Vec<_> = series.collect();
+    let test = json!({ "interval": "1m", "input_series": series, "promql_expr_test": [query] });
     let file = directory.join("alerts.test.yml");
     fs::write(
         &file,
         json!({ "rule_files": [RULES], "tests": [test] }).to_string(),
     )
     .unwrap();
+
     let output = Command::new("promtool")
         .args(["test", "rules"])
         .arg(file)

@@ -1,4 +1,4 @@
-//! The port gives nothing to a stranger.
+//! Access control: tokens, permissions and TLS.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +16,7 @@ const TOKENS: [&str; 3] = [
     "token-of-a-reader-0",
 ];
 
-/// Replaces a secret file in one step.
+/// Atomically replaces a secret file.
 pub(super) fn replace(path: &str, text: &str, mode: u32) {
     let new = format!("{path}.new");
     fs::write(&new, text).expect("the file can be written");
@@ -74,6 +74,7 @@ fn a_token_gives_only_what_its_key_has() {
         .concat())
         .good();
     }
+
     let path = scratch.path("tokens");
     let [alice, bob, reader] = TOKENS;
     let all = format!("{alice} alice\n{bob} bob\n{reader} reader\n");
@@ -103,6 +104,7 @@ fn a_token_gives_only_what_its_key_has() {
         (403, &json!("no")),
         "{problem}"
     );
+
     let session = parse(
         &server
             .send(&head(alice, "POST /sessions"), r#"{"expiry": 120}"#)
@@ -133,7 +135,7 @@ fn a_token_gives_only_what_its_key_has() {
 
 #[test]
 fn tls_uses_the_present_certificate() {
-    /// Connects to the name in the certificate, which it alone trusts, and prints the reply.
+    /// Connects, trusting only the given certificate, and prints the reply.
     const CLIENT: &str = r#"
 import socket, ssl, sys
 raw = socket.create_connection(("127.0.0.1", int(sys.argv[1].split(":")[1])), timeout=60)
@@ -156,6 +158,7 @@ print(tls.recv(4096))"#;
         ]);
         command.output().is_ok_and(|output| output.status.success())
     };
+
     require!("python3", runs("python3 -m ssl"));
     require!(
         "openssl",
@@ -167,6 +170,7 @@ print(tls.recv(4096))"#;
         4096,
         &["--tls-cert", &chain, "--tls-key", &key],
     );
+
     let is_served = |trusted: &str| {
         let output = Command::new("python3")
             .args(["-c", CLIENT, &server.address, trusted])
@@ -176,6 +180,7 @@ print(tls.recv(4096))"#;
             .stdout
             .starts_with(b"b'HTTP/1.1 200")
     };
+
     let _silent = server.connect();
     assert!(is_served(&chain));
     fs::copy(&chain, &old).expect("the file can be copied");

@@ -1,4 +1,4 @@
-//! A foreign web page in a real browser: `$HOVERCRAFT_CHROMIUM`, or else a Chromium on the `PATH`.
+//! Cross-origin attacks from a real browser: `$HOVERCRAFT_CHROMIUM`, or Chromium from the `PATH`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,15 +11,16 @@ use system_tests::{HANG, Process, Scratch, Up};
 
 use super::server::Server;
 
-/// Tries every way to reach the server at `STRICT`, and one to reach that at `OPEN`, which permits
-/// this page. Each attempt to write adds another power of two. The page reports what it has read.
+/// Tries every way to reach the server at `STRICT`, and one way to reach `OPEN`, which allows this
+/// origin. Each write adds a different power of two. The page reports what it could read.
 const PAGE: &str = r#"<!doctype html><body><iframe name=frame></iframe>
 <form target=frame action="http://STRICT/events"><input name=request value='{"Add":1}'></form>
 <script>
 const events = request => "http://STRICT/events?request=" + encodeURIComponent(request);
 const post = (url, body, more) => fetch(url, { method: "POST", body, ...more });
 const read = sent => sent.then(reply => reply.ok ? reply.text() : reply.status, () => "blocked");
-const settled = (target, ...names) => new Promise(done => names.forEach(name => target.addEventListener(name, () => done(name))));
+const settled = (target, ...names) =>
+  new Promise(done => names.forEach(name => target.addEventListener(name, () => done(name))));
 (async () => {
   const submitted = settled(document.querySelector("iframe"), "load");
   document.forms[0].submit();
@@ -39,8 +40,8 @@ const settled = (target, ...names) => new Promise(done => names.forEach(name => 
 })();
 </script>"#;
 
-/// Serves the page and takes its report. A POST goes to `rebound` unchanged, as if the name of the
-/// page had got the address of that server.
+/// Serves the page and receives its report. POSTs are proxied to `rebound` unchanged, to simulate
+/// DNS rebinding.
 fn serve(mut stream: TcpStream, page: &str, rebound: &str, report: &Sender<String>) -> Option<()> {
     let mut from = BufReader::new(stream.try_clone().ok()?);
     if from.fill_buf().ok()?.starts_with(b"POST") {
@@ -50,6 +51,7 @@ fn serve(mut stream: TcpStream, page: &str, rebound: &str, report: &Sender<Strin
         _ = std::io::copy(&mut server, &mut stream);
         return stream.shutdown(Shutdown::Both).ok();
     }
+
     let head: Vec<String> = from
         .by_ref()
         .lines()
@@ -84,6 +86,7 @@ fn a_foreign_page_can_neither_write_nor_read() {
     let page = PAGE
         .replace("STRICT", &strict.address)
         .replace("OPEN", &open.address);
+
     let rebound = strict.address.clone();
     let (report, reported) = mpsc::channel();
     thread::spawn(move || {
@@ -116,9 +119,11 @@ fn a_foreign_page_can_neither_write_nor_read() {
         .arg(&origin);
     let browser = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))
         .expect("the browser starts");
+
     let read = reported.recv_timeout(HANG);
-    // SAFETY: the call takes two numbers. The negative one names the browser's own process group.
+    // SAFETY: `kill` takes no pointers. The negative pid selects the browser's own process group.
     unsafe { libc::kill(-(browser.pid() as libc::pid_t), libc::SIGKILL) };
+
     assert_eq!(read.as_deref(), Ok("error,blocked,403,32"));
     assert_eq!(
         strict.reply("", &json!("Get")),

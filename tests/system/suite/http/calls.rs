@@ -57,6 +57,7 @@ fn requests_are_json_and_errors_say_what_to_do() {
         schemas["RequestAdd"]["properties"]["Add"],
         json!({ "type": "integer", "format": "uint64", "minimum": 0 })
     );
+
     let paths = description["paths"]
         .as_object()
         .expect("there are paths")
@@ -69,11 +70,7 @@ fn requests_are_json_and_errors_say_what_to_do() {
         .iter()
         .filter_map(|operation| operation["operationId"].as_str())
         .collect();
-    assert_eq!(
-        ids.len(),
-        operations.len(),
-        "each operation has an id of its own"
-    );
+    assert_eq!(ids.len(), operations.len(), "operation ids must be unique");
 
     assert_eq!(
         server.call(&json!({ "Add": u64::MAX - 6 })).1,
@@ -162,7 +159,8 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
     let first = Server::start(&up, "counter");
     let second = Server::start(&up, "counter");
     let add = json!({ "Add": 5 });
-    // The client repeats its request at another server before it has the reply of the first one.
+
+    // Retry at another server while the first attempt is still in flight.
     thread::scope(|scope| {
         let calls = [&first, &second, &first, &second]
             .map(|server| scope.spawn(|| server.call_with_key(&add, "one")));
@@ -173,9 +171,11 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
             );
         }
     });
+
     drop(first);
     up.kill(up.leader());
     assert_eq!(second.call_with_key(&add, "two"), (200, "10".to_owned()));
+
     drop(second);
     let restarted = Server::start(&up, "counter");
     assert_eq!(restarted.call_with_key(&add, "one"), (200, "5".to_owned()));
@@ -213,6 +213,7 @@ fn the_python_client_in_the_documentation_works() {
         .split_once("```python\n")
         .expect("the page has a Python client");
     let (client, _) = rest.split_once("```").expect("the code ends");
+
     let up = Up::start(&["--app", "counter"]);
     let server = Server::start(&up, "counter");
     let client = client.replace("localhost:8080", &server.address);

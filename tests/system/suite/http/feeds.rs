@@ -1,4 +1,4 @@
-//! A feed, as a consumer in Python reads it.
+//! Reading a feed from Python.
 
 use std::process::Command;
 
@@ -31,7 +31,7 @@ fn shop() -> Command {
     command
 }
 
-/// Returns the first Python block after a heading of the page.
+/// Returns the first Python block after `heading`.
 fn python_block(heading: &str) -> &'static str {
     let (_, section) = PAGE.split_once(heading).expect("the page has the heading");
     let (_, rest) = section

@@ -1,4 +1,4 @@
-//! Probes need no token, and readiness follows the cluster.
+//! Health probes need no token, and readiness tracks the cluster.
 
 use std::io::{Read, Write};
 
@@ -7,7 +7,7 @@ use system_tests::{Scratch, Up, run, signal, until};
 use super::access::replace;
 use super::server::Server;
 
-/// Asks as a load balancer does: without a token, and under a name that the server does not know.
+/// Probes like a load balancer: without a token, and with a host name unknown to the server.
 fn probe(server: &Server, request: &str) -> u16 {
     let mut stream = server.connect();
     write!(
@@ -39,11 +39,15 @@ fn a_server_is_ready_while_a_majority_runs_and_alive_without_one() {
     assert_eq!(probe(&server, "POST /readyz"), 405);
     assert_eq!(probe(&server, "GET /limits"), 403);
 
-    (1..=2).for_each(|id| assert!(signal(up.pid(id), libc::SIGSTOP)));
+    for id in 1..=2 {
+        assert!(signal(up.pid(id), libc::SIGSTOP));
+    }
     until_readiness_is(&server, 503);
     assert_eq!(probe(&server, "GET /livez"), 200);
 
-    (1..=2).for_each(|id| assert!(signal(up.pid(id), libc::SIGCONT)));
+    for id in 1..=2 {
+        assert!(signal(up.pid(id), libc::SIGCONT));
+    }
     until_readiness_is(&server, 200);
 }
 

@@ -1,4 +1,5 @@
-//! Streams, sessions and idle connections keep no call out, and calls that are held back get 503.
+//! Streams, sessions and idle connections can't crowd out calls, and calls held back by flow
+//! control get a 503.
 
 use std::io::{Read, Write};
 
@@ -36,7 +37,7 @@ fn calls_are_answered_when_everything_else_is_full() {
     for (beginning, sum) in beginnings.iter().cycle().zip(1..=10) {
         for _ in 0..30 {
             slow.push(server.connect());
-            // The server may have displaced the connection already.
+            // The server may already have evicted the connection.
             _ = slow
                 .last()
                 .expect("there is one")
@@ -73,14 +74,16 @@ fn calls_that_the_window_holds_back_get_503_and_are_not_executed() {
     until("the server has a session", || {
         server.call(&json!("Get")).0 == 200
     });
+
     signal(up.pid(1), libc::SIGSTOP);
     let request = "POST /call HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: \
                    9\r\n\r\n{\"Add\":1}";
     let mut calls = [(); CALLS].map(|()| server.connect());
-    calls.iter_mut().for_each(|call| {
+    for call in &mut calls {
         call.write_all(request.as_bytes())
-            .expect("the server reads")
-    });
+            .expect("the server reads");
+    }
+
     let mut unknown = 0;
     for mut call in calls {
         let mut reply = String::new();
@@ -97,6 +100,7 @@ fn calls_that_the_window_holds_back_get_503_and_are_not_executed() {
         }
     }
     assert!(unknown < CALLS / 2, "{unknown} calls were sent");
+
     signal(up.pid(1), libc::SIGCONT);
     until("the server reads the sum", || {
         let (status, sum) = server.call(&json!("Get"));

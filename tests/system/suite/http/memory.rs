@@ -1,4 +1,4 @@
-//! Bodies and messages stay within their budgets, and one client key leaves room for another.
+//! Bodies and messages stay within their memory budgets, and one client key can't starve another.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,12 +20,13 @@ fn a_body_in_tiny_chunks_costs_only_its_bytes() {
     let server = Server::start(&up, "counter");
     assert_eq!(server.reply("", &json!("Get")), 0);
     let before = peak_bytes(&server);
+
     let mut callers = [(); 100].map(|()| begin(&server, "transfer-encoding: chunked"));
     for _ in 0..100 {
-        callers
-            .iter_mut()
-            .for_each(|caller| caller.write_all(b"1\r\n \r\n").expect("the server reads"));
-        // Meanwhile the server reads these chunks, so the next ones get another buffer.
+        for caller in &mut callers {
+            caller.write_all(b"1\r\n \r\n").expect("the server reads");
+        }
+        // Give the server time to read these chunks, so that the next ones land in another buffer.
         server.limits();
     }
     for caller in &mut callers {
@@ -34,6 +35,7 @@ fn a_body_in_tiny_chunks_costs_only_its_bytes() {
             .expect("the server reads");
         assert_eq!(status(caller), "HTTP/1.1 200");
     }
+
     let growth = peak_bytes(&server) - before;
     assert!(growth < 10 << 20, "the server has grown by {growth} bytes");
 }
@@ -73,6 +75,7 @@ fn slow_bodies_of_one_key_leave_memory_for_another() {
         slow.push(caller);
         limit(&server, "body_bytes", "refused") > 0
     });
+
     assert!(limit(&server, "body_bytes", "used") <= limit(&server, "body_bytes", "max") / 2);
     let get = r#"{"Get": {"key": "a"}}"#;
     assert_eq!(
@@ -84,6 +87,7 @@ fn slow_bodies_of_one_key_leave_memory_for_another() {
         200,
         "a short body needs no budget"
     );
+
     drop(slow);
     until("the memory is free", || {
         limit(&server, "body_bytes", "used") == 0
@@ -93,7 +97,7 @@ fn slow_bodies_of_one_key_leave_memory_for_another() {
 #[test]
 fn replies_count_until_their_readers_have_taken_them() {
     let (_up, _scratch, server) = store();
-    // JSON writes six bytes for each of these.
+    // Each of these characters takes six bytes in JSON.
     set(&server, "a", &"\u{1}".repeat(60_000));
     let get = r#"{"Get": {"key": "a"}}"#;
     let mut slow = Vec::new();
@@ -129,6 +133,7 @@ fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
     };
     let mut stalled = [GREEDY; 8].map(watch);
     let mut prompt = [GREEDY, MODEST].map(watch);
+
     let value = "v".repeat(60_000);
     let clock = r2p2_udp::Clock::new();
     let mut read_at = clock.now();
@@ -138,13 +143,15 @@ fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
         for (name, id, _) in prompt.iter_mut().map(|stream| stream.next()) {
             assert_eq!((name.as_str(), id), ("message", Some(number)));
         }
-        // The server closes a stream that is not read for 20 s, which a busy machine would reach.
+        // The server closes a stream that goes unread for 20 s, which could happen on a busy
+        // machine.
         if clock.now().since(read_at).as_secs() >= 3 {
             read_at = clock.now();
             has_missed |= stalled.each_mut().map(|stream| stream.next().0)[0] == "missed";
         }
         limit(&server, "message_bytes", "dropped") > 100
     });
+
     assert!(
         is_full
             && limit(&server, "message_bytes", "used") <= limit(&server, "message_bytes", "max")
@@ -153,6 +160,7 @@ fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
         let gap = std::iter::repeat_with(|| stalled[0].next().0).find(|name| name != "message");
         assert_eq!(gap.as_deref(), Some("missed"));
     }
+
     drop((stalled, prompt));
     until("the memory is free", || {
         limit(&server, "message_bytes", "used") == 0
@@ -211,7 +219,7 @@ fn limit(server: &Server, name: &str, field: &str) -> u64 {
     limits[name][field].as_u64().expect("the server reports it")
 }
 
-/// Sends the header of a call.
+/// Sends only the headers of a call.
 fn begin(server: &Server, fields: &str) -> TcpStream {
     let mut caller = server.connect();
     caller.set_nodelay(true).expect("this is TCP");
@@ -230,7 +238,7 @@ fn status(caller: &mut TcpStream) -> String {
     String::from_utf8_lossy(&start).into_owned()
 }
 
-/// The greatest resident memory that the server has had.
+/// Returns the server's peak resident memory.
 fn peak_bytes(server: &Server) -> usize {
     let status = fs::read_to_string(format!("/proc/{}/status", server.process.pid()))
         .expect("the server runs");
@@ -243,5 +251,5 @@ fn peak_bytes(server: &Server) -> usize {
     });
     kibibytes
         .map(|kibibytes: usize| kibibytes << 10)
-        .expect("Linux states it")
+        .expect("Linux reports VmHWM")
 }

@@ -1,4 +1,4 @@
-//! `hovercraft http`, as programs in other languages use it.
+//! `hovercraft http`, as seen by clients in other languages.
 
 mod access;
 mod browser;

@@ -1,4 +1,4 @@
-//! A running `hovercraft http`, and a small client of it.
+//! A running `hovercraft http` and a minimal client for it.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ pub(super) struct Server {
     pub(super) address: String,
 }
 
-/// An open stream of events.
+/// A stream of server-sent events.
 pub(super) struct Stream(BufReader<TcpStream>);
 
 impl Server {
@@ -21,12 +21,12 @@ impl Server {
         Self::with(up, app, 4096, &[])
     }
 
-    /// Starts a server that may open so many files, with further arguments.
+    /// Starts a server with an open-file limit and extra arguments.
     pub(super) fn with(up: &Up, app: &str, files: usize, args: &[&str]) -> Self {
         Self::spawn(up, app, files, &[&["--timeout", "60"], args].concat())
     }
 
-    /// Starts a server that gives a call up after 3 s.
+    /// Starts a server whose calls time out after 3 s.
     pub(super) fn with_short_timeout(up: &Up, app: &str) -> Self {
         Self::spawn(up, app, 4096, &["--timeout", "3"])
     }
@@ -47,7 +47,8 @@ impl Server {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let mut process = Process::spawn(&mut command).expect("the program can be started");
+        let mut process = Process::spawn(&mut command).expect("the process can be started");
+
         let mut line = String::new();
         let stdout = process.take_stdout().expect("the stream is piped");
         BufReader::new(stdout)
@@ -65,7 +66,7 @@ impl Server {
         stream
     }
 
-    /// Sends a request, and reads the header of the reply. Returns its status.
+    /// Sends a request and reads the response headers. Returns the status and the unread body.
     pub(super) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
         let mut stream = self.connect();
         let length = body.len();
@@ -76,6 +77,7 @@ impl Server {
         stream
             .write_all(request.as_bytes())
             .expect("the server reads");
+
         let mut stream = Stream(BufReader::new(stream));
         let status = stream
             .line()
@@ -135,7 +137,7 @@ impl Server {
         parse(&self.send("GET /limits HTTP/1.1", "").1)
     }
 
-    /// Waits until the server has no stream and no session.
+    /// Waits until the server has no streams or sessions left.
     pub(super) fn until_empty(&self) {
         until("all slots are free", || {
             ["streams", "sessions"]
@@ -156,8 +158,8 @@ impl Stream {
         line.trim_end().to_owned()
     }
 
-    /// Returns the name, the id and the data of the next event. Each event is a chunk of its own,
-    /// so the lines between chunks can be skipped like comments.
+    /// Returns the next event's name, id and data. Each event is its own HTTP chunk, so chunk
+    /// framing can be skipped like comments.
     pub(super) fn next(&mut self) -> (String, Option<u64>, Value) {
         let mut name = String::new();
         let mut id = None;
@@ -172,7 +174,7 @@ impl Stream {
         panic!("the stream has only comments");
     }
 
-    /// Returns the reason in the next event, which must be the last one.
+    /// Expects an `end` event, and returns its reason.
     #[track_caller]
     pub(super) fn end(&mut self) -> Value {
         let (name, _, data) = self.next();

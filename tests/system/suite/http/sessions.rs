@@ -1,4 +1,4 @@
-//! Each caller is its own client.
+//! Sessions give each HTTP caller its own client identity.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use system_tests::{Process, Up, signal, until};
 
 use super::server::Server;
 
-/// Length of all leases. A new cluster grants no lock for this long.
+/// Duration of all leases. A new cluster grants no locks for this long.
 const LEASE_S: u64 = 10;
 
 /// Starts a lock service and its server, and waits until the service grants locks.
@@ -27,14 +27,15 @@ fn lock_service() -> (Up, Server) {
 }
 
 fn claim(name: &str, wait: bool) -> Value {
-    json!({ "Claim": { "name": name, "owner": "test", "lease": { "secs": LEASE_S, "nanos": 0 }, "wait": wait } })
+    let lease = json!({ "secs": LEASE_S, "nanos": 0 });
+    json!({ "Claim": { "name": name, "owner": "test", "lease": lease, "wait": wait } })
 }
 
 fn release(name: &str) -> Value {
     json!({ "Release": { "name": name } })
 }
 
-/// The first lock that is held.
+/// Returns the first held lock.
 fn first_lock(server: &Server) -> Value {
     server.reply("", &json!({ "List": { "after": null } }))["Locks"][0].clone()
 }
@@ -48,6 +49,7 @@ fn two_callers_never_hold_one_lock() {
         json!({ "Refused": "NoSession" })
     );
     let [first, second] = [(); 2].map(|()| server.open_session(120));
+
     let keyed = |path: &str| {
         server.send(
             &format!("POST {path}/call HTTP/1.1\r\nidempotency-key: mine"),
@@ -61,6 +63,7 @@ fn two_callers_never_hold_one_lock() {
         422,
         "the reply is true only in the first session"
     );
+
     assert_eq!(server.reply(&second, &claim("a", false)), "Busy");
     assert_eq!(
         [&second, ""].map(|path| server.reply(path, &release("a"))),
@@ -81,6 +84,7 @@ fn two_callers_never_hold_one_lock() {
             .0,
         204
     );
+
     assert_eq!(server.send(&format!("DELETE {first} HTTP/1.1"), "").0, 204);
     assert!([404, 410].contains(&keyed(&first).0));
     assert!(
@@ -90,7 +94,7 @@ fn two_callers_never_hold_one_lock() {
             .is_some()
     );
 
-    // A server that stops gives no lock back, because its callers still rely on their leases.
+    // A stopping server must not release locks, because its callers still rely on their leases.
     let mut stream = server.begin(&format!("GET {second}/events HTTP/1.1"), "").1;
     let mut server = server;
     signal(server.process.pid(), libc::SIGTERM);
@@ -106,6 +110,7 @@ fn a_caller_that_vanishes_loses_its_session_and_keeps_its_lease() {
     assert!(holder.next().2.get("Held").is_some());
     let waiter = server.open_session(3);
     assert_eq!(server.reply(&waiter, &claim("a", true)), "Waiting");
+
     assert_eq!(
         server
             .begin(&format!("GET {waiter}/events HTTP/1.1"), "")
@@ -113,6 +118,7 @@ fn a_caller_that_vanishes_loses_its_session_and_keeps_its_lease() {
             .end(),
         "expired"
     );
+
     drop(holder);
     server.until_empty();
     let lock = first_lock(&server);
@@ -141,10 +147,12 @@ fn a_broken_stream_resumes_after_its_last_event() {
     };
     let granted =
         |(_, id, data): (String, Option<u64>, Value)| (id, data["Granted"]["name"].clone());
+
     let mut broken = after(0).1;
     server.reply(&holder, &release("a"));
     server.reply(&holder, &release("b"));
     assert_eq!(granted(broken.next()), (Some(1), json!("a")));
+
     drop(broken);
     server.reply(&holder, &release("c"));
     let mut resumed = after(1).1;
@@ -152,6 +160,7 @@ fn a_broken_stream_resumes_after_its_last_event() {
         [resumed.next(), resumed.next()].map(granted),
         [(Some(2), json!("b")), (Some(3), json!("c"))]
     );
+
     assert_eq!(after(4).0, 400);
     let mut last = after(3).1;
     assert_eq!(resumed.end(), "replaced");
@@ -176,10 +185,11 @@ fn a_stream_that_has_lost_the_cluster_says_so() {
     let mut stream = server
         .begin(&format!("GET {session}/events HTTP/1.1"), "")
         .1;
-    up.ids()
-        .into_iter()
-        .for_each(|id| _ = signal(up.pid(id), libc::SIGSTOP));
-    // Each request for the session is a sign of life, also one that is refused.
+
+    for id in up.ids() {
+        signal(up.pid(id), libc::SIGSTOP);
+    }
+    // Any request keeps the session alive at the server, even a rejected one.
     until("the session has ended", || {
         server
             .send(&format!("POST {session}/call HTTP/1.1"), "nonsense")
@@ -187,9 +197,10 @@ fn a_stream_that_has_lost_the_cluster_says_so() {
             == 404
     });
     assert_eq!(stream.end(), "lost");
-    up.ids()
-        .into_iter()
-        .for_each(|id| _ = signal(up.pid(id), libc::SIGCONT));
+
+    for id in up.ids() {
+        signal(up.pid(id), libc::SIGCONT);
+    }
 }
 
 #[test]
@@ -213,6 +224,7 @@ fn two_python_programs_hold_a_lock_one_after_the_other() {
         Some((process, lines))
     };
     let token = |line: Option<String>| line?.strip_prefix("held with token ")?.parse::<u64>().ok();
+
     let (mut first, mut first_says) =
         prerequisites::require!("python3", start().ok_or("it cannot be started"));
     let first_token = token(first_says.next()).expect("the first program gets the lock");
@@ -220,6 +232,7 @@ fn two_python_programs_hold_a_lock_one_after_the_other() {
     until("the second program waits", || {
         first_lock(&server)["waiting"] == 1
     });
+
     drop(first.take_stdin());
     assert_eq!(first_says.next().as_deref(), Some("released"));
     assert!(token(second_says.next()) > Some(first_token));

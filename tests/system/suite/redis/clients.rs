@@ -1,10 +1,10 @@
-//! Clients of several front ends, and their rights.
+//! Clients of multiple front ends, and their permissions.
 
 use std::process::Command;
 
 use system_tests::{Scratch, program, run, until};
 
-use super::harness::{Cluster, connect, kill_server};
+use super::harness::{Cluster, connect};
 
 #[test]
 fn clients_of_two_front_ends_wait_for_each_other() {
@@ -44,7 +44,7 @@ fn clients_of_two_front_ends_wait_for_each_other() {
     assert_eq!(there.read(), "[message __keyevent@0__:expired lease]");
     here.expect("GET lease", "nil");
 
-    // A key that is older than the setting. On a slow machine it may expire before that.
+    // A key created before the setting was enabled. On a slow machine it may expire too early.
     for millis in [200, 2000, 20_000] {
         here.expect(
             &format!("CONFIG SET notify-keyspace-events ''\nSET older 1 PX {millis}"),
@@ -63,14 +63,16 @@ fn a_user_has_the_rights_of_its_key() {
         return;
     };
     let scratch = Scratch::new();
-    let [reader, writer] = [("reader", &["--read"][..]), ("default", &[])].map(|(name, rights)| {
-        let file = cluster.key(&scratch, name, rights);
-        (
-            format!("--user={name}={file}"),
-            run(["redis", "password", &file]).good().to_owned(),
-        )
-    });
+    let [reader, writer] =
+        [("reader", &["--read"][..]), ("default", &[])].map(|(name, permissions)| {
+            let file = cluster.key(&scratch, name, permissions);
+            (
+                format!("--user={name}={file}"),
+                run(["redis", "password", &file]).good().to_owned(),
+            )
+        });
     let front_end = cluster.front_end(&[&reader.0, &writer.0, "--enable-debug-command"]);
+
     let mut client = connect(&front_end);
     client.expect("GET a", "NOAUTH");
     client.expect(&format!("AUTH {}", reader.1), "WRONGPASS");
@@ -92,21 +94,23 @@ fn a_user_has_the_rights_of_its_key() {
         );
     }
     client.expect("DEBUG SLEEP 0.9", "ERR DEBUG command not allowed");
-    // The running front end follows a replaced file, with its rights and its password.
+
+    // The running front end picks up a replaced key file, including its permissions and password.
     let file = scratch.path("reader");
     let new = cluster.key(&scratch, "promoted", &[]);
     let password = run(["redis", "password", &new]).good().to_owned();
     std::fs::rename(new, file).unwrap();
-    until("the new password counts", || {
+    until("the new password is accepted", || {
         client.call(&format!("AUTH reader {password}")) == "OK"
     });
-    // A key of another name needs another session, which ends the connections that wait for a
-    // reply.
-    until("the new key counts", || {
+
+    // A differently named key needs a new session, which closes connections awaiting a reply.
+    until("the new key is in use", || {
         connect(&front_end).call(&format!("AUTH reader {password}\nSET a 2")) == "OK"
     });
     client.expect("SET a 3", "OK");
     client.expect(&format!("AUTH reader {}", reader.1), "WRONGPASS");
+
     cluster.up.cluster(&["revoke", "promoted"]).good();
     assert!(client.call("GET a").contains("is revoked"));
     client.expect("RESET\nGET a", "NOAUTH");
@@ -122,11 +126,7 @@ fn the_counters_of_info_describe_the_service_whichever_server_and_front_end_answ
     clients[0].expect("SET a 1", "OK");
     for round in 1..=6 {
         if round == 4 {
-            cluster
-                .up
-                .ids()
-                .into_iter()
-                .for_each(|id| kill_server(cluster.up.pid(id)));
+            cluster.kill_servers();
         }
         let client = &mut clients[round as usize % 2];
         client.expect(r#"EVAL "return redis.call('get', 'a')" 0"#, "1");
@@ -149,7 +149,8 @@ fn scripts_scan_in_pages_and_see_no_address() {
     };
     let mut client = cluster.connect();
     client.expect(
-        r#"EVAL "for n = 1, 3000 do redis.call('set', 'k' .. n, n) redis.call('hset', 'h', 'k' .. n, n) end" 0"#,
+        "EVAL \"for n = 1, 3000 do redis.call('set', 'k' .. n, n) \
+         redis.call('hset', 'h', 'k' .. n, n) end\" 0",
         "nil",
     );
     // The cursor passes through a Lua number, and the table shrinks during the scan.

@@ -1,4 +1,5 @@
-//! Connections that read late or never, or close early, beside those of a plain Redis.
+//! Compares the front end with plain Redis for connections that read late, never read or close
+//! early.
 
 use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
@@ -7,8 +8,8 @@ use system_tests::{Scratch, until};
 
 use super::harness::{CLOSED, Cluster, Plain, connect};
 
-/// Runs a script against Redis, against a front end with the default options, and against one with
-/// `--any-user`. It gets the address.
+/// Calls `script` with the address of plain Redis, of a default front end, and of one with
+/// `--any-user`.
 fn side_by_side(script: impl Fn(&str)) {
     let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
         return;
@@ -29,13 +30,17 @@ fn side_by_side(script: impl Fn(&str)) {
 #[ignore = "second tier"]
 fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
     side_by_side(|address| {
-        // The replies exceed the output of a connection, and the rest exceeds the buffers of the
-        // kernel.
+        // The replies overflow the connection's output buffer, and the remaining commands the
+        // kernel's buffers.
         let mut client = connect(address);
         let value = "x".repeat(50_000);
         client.send(&("GET long\n".repeat(450) + &format!("SET a {value}\n").repeat(400) + "PING"));
-        (0..450).for_each(|_| assert_eq!(client.read().len(), 100_000));
-        (0..400).for_each(|_| assert_eq!(client.read(), "OK"));
+        for _ in 0..450 {
+            assert_eq!(client.read().len(), 100_000);
+        }
+        for _ in 0..400 {
+            assert_eq!(client.read(), "OK");
+        }
         assert_eq!(client.read(), "PONG");
 
         client
@@ -51,7 +56,9 @@ fn the_commands_of_a_client_that_reads_late_take_effect_before_it_does() {
         let [mut late, mut other] = [(); 2].map(|()| connect(address));
         late.send(&("GET long\n".repeat(500) + "RPUSH done 1"));
         other.expect("BLPOP done 0", "[done 1]");
-        (0..500).for_each(|_| assert_eq!(late.read().len(), 100_000));
+        for _ in 0..500 {
+            assert_eq!(late.read().len(), 100_000);
+        }
         assert_eq!(late.read(), "1");
     });
 }
@@ -75,7 +82,7 @@ fn a_connection_that_is_closed_half_or_early_behaves_as_with_redis() {
             other.call("GET n") == "1002"
         });
 
-        // The end of this client arrives behind more input than the kernel holds.
+        // This client's EOF is queued behind more input than the kernel buffers.
         let mut blocked = connect(address);
         blocked.send("BLPOP jobs 0");
         until("the client waits", || other.info("blocked_clients") == 1);
@@ -95,7 +102,7 @@ fn a_client_that_never_reads_is_closed_and_no_other() {
     let [mut deaf, mut other] = [(); 2].map(|()| cluster.connect());
     deaf.expect("SETRANGE long 499999 x", "500000");
     deaf.send(&("GET long\n".repeat(600) + "SET done 1"));
-    // Each wait is short, so that it ends in time on a starved machine too.
+    // Wait in small steps, so that none times out on a starved machine.
     for count in (50..=500).step_by(50) {
         until("the replies pile up", || {
             other.info("keyspace_hits") >= count || other.info("evicted_clients") == 1

@@ -1,4 +1,4 @@
-//! Front ends that die or lose their cluster, and the clients that look for another.
+//! Front ends that die or lose their cluster, and clients that fail over to another.
 
 use std::fs;
 use std::process::Command;
@@ -36,11 +36,13 @@ fn a_dead_front_end_takes_no_element_and_its_successor_ends_its_subscriptions() 
         });
         clients
     };
+
     let _doomed = wait_at(&address);
     let mut listener = connect(&address);
     listener.expect("SUBSCRIBE news", "[subscribe");
     cluster.kill_newest();
-    // These are younger, and at a third front end. So they get their turn only after the dead ones.
+
+    // These waiters, at a third front end, are queued behind the dead ones.
     let living = wait_at(&cluster.front_end(&[]));
     for (mut client, (_, push, reply)) in living.into_iter().zip(waits) {
         here.call(push);
@@ -85,9 +87,9 @@ fn a_front_end_names_itself_only_while_it_has_a_majority() {
     waiter.send("BLPOP jobs 0");
 
     let majority = [1, 2].map(|id| cluster.up.pid(id));
-    majority
-        .iter()
-        .for_each(|node| _ = signal(*node, libc::SIGSTOP));
+    for node in majority {
+        signal(node, libc::SIGSTOP);
+    }
     assert_eq!(idle.read(), CLOSED);
     assert!(waiter.read().starts_with("ERR") && waiter.read() == CLOSED);
     assert_eq!(ask(), "nil");
@@ -98,9 +100,9 @@ fn a_front_end_names_itself_only_while_it_has_a_majority() {
     );
     assert_eq!(late.read(), CLOSED);
 
-    majority
-        .iter()
-        .for_each(|node| _ = signal(*node, libc::SIGCONT));
+    for node in majority {
+        signal(node, libc::SIGCONT);
+    }
     until("the front end names itself again", || ask() == named);
     until("it serves again", || {
         connect(&address).call("AUTH secret\nRPUSH other a") == "1"
@@ -130,6 +132,7 @@ fn tls_carries_long_values_and_follows_a_replaced_certificate() {
                 .success()
         );
     };
+
     certify();
     fs::copy(&chain, &old).unwrap();
     let address = cluster.front_end(&["--tls-cert", &chain, "--tls-key", &key]);
@@ -139,6 +142,7 @@ fn tls_carries_long_values_and_follows_a_replaced_certificate() {
         value.len()
     );
     let input = write_secret(&scratch.path("input"), &input);
+
     let works_with = |trusted: &str| {
         let mut openssl = Command::new("openssl");
         openssl.args([
@@ -157,9 +161,10 @@ fn tls_carries_long_values_and_follows_a_replaced_certificate() {
         output.status.success()
             && output.stdout == format!("+OK\r\n${}\r\n{value}\r\n+OK\r\n", value.len()).as_bytes()
     };
+
     assert!(works_with(&old));
     certify();
-    until("the new certificate counts", || works_with(&chain));
+    until("the new certificate is in use", || works_with(&chain));
     assert!(!works_with(&old));
     assert_ne!(connect(&address).call("PING"), "PONG");
 }

@@ -1,4 +1,4 @@
-//! Dying nodes and servers, and replicas that must stay equal.
+//! Replicas must stay identical while nodes and their Redis servers die.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ fn histories_under_chaos_are_linearizable_and_have_no_errors() {
             history
         })
     });
-    let go_on = || {
+
+    let await_progress = || {
         for _ in 0..10 {
             let goal = answered.load(Ordering::Relaxed) + 20;
             until("the clients get replies", || {
@@ -58,37 +59,35 @@ fn histories_under_chaos_are_linearizable_and_have_no_errors() {
             });
         }
     };
-    go_on();
-    cluster
-        .up
-        .ids()
-        .into_iter()
-        .for_each(|id| kill_server(cluster.up.pid(id)));
-    go_on();
+
+    await_progress();
+    cluster.kill_servers();
+    await_progress();
     let paused = cluster.up.pid(cluster.up.leader());
     for step in [libc::SIGSTOP, libc::SIGCONT] {
         signal(paused, step);
-        go_on();
+        await_progress();
     }
     let leader = cluster.up.leader();
     cluster.up.kill(leader);
-    go_on();
+    await_progress();
     let restarted = cluster.restart(leader);
     until("the node has data again", || {
         ask_server(restarted, "EXISTS k1") == "1"
     });
-    go_on();
+    await_progress();
+
     drop(answered);
     let mut history = History::new();
-    clients
-        .into_iter()
-        .for_each(|client| history.append(client.join().unwrap()));
+    for client in clients {
+        history.append(client.join().unwrap());
+    }
     let report = kv::check(&history, BUDGET_DEFAULT);
     assert!(report.verdict.is_linearizable(), "{report:?}");
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }
 
-/// Reads, writes or increments a key. An increment is a command, a script, or a loop with `WATCH`.
+/// Reads, writes or increments a key. Increments use a command, a script or a `WATCH` loop.
 fn operate(client: &mut Client, key: String, rng: &mut SmallRng) -> (Op, Ret) {
     let sum = match rng.random_range(0..6) {
         0 | 1 => {
@@ -133,14 +132,11 @@ fn pipelined_and_shared_writes_survive_the_end_of_servers_and_a_restart() {
     let assign =
         |value: usize| format!("SET a old\nMSET b 1 c {value}\nSET b {value}\nSET a {value}");
     other.expect("SELECT 3", "OK");
+
     for round in 0..8 {
         client.expect("DEL a\nRPUSH a 1\nEXPIRE a 9000\nWATCH c", "OK");
         if round == 3 {
-            cluster
-                .up
-                .ids()
-                .into_iter()
-                .for_each(|id| kill_server(cluster.up.pid(id)));
+            cluster.kill_servers();
         }
         other.expect(&assign(round + 10), "OK");
         client.expect(&assign(round), "OK");
@@ -154,15 +150,15 @@ fn pipelined_and_shared_writes_survive_the_end_of_servers_and_a_restart() {
     client.expect(&(assign(1) + "\nMSET a 1 b"), "ERR wrong number");
     client.expect(&(assign(1) + "\nSET a 2 NX"), "nil");
 
-    // The front end finds all these commands at once, so they share system calls and an entry.
+    // The paused front end sees all these commands at once, so they share system calls and an
+    // entry.
     let mut crowd: Vec<_> = (0..70).map(|_| cluster.connect()).collect();
     let front_end = cluster.up.ready["front_end"]["pid"].as_u64().unwrap() as u32;
     let mut call_all = |command: fn(usize) -> String| {
         signal(front_end, libc::SIGSTOP);
-        crowd
-            .iter_mut()
-            .enumerate()
-            .for_each(|(at, client)| client.send(&command(at)));
+        for (at, client) in crowd.iter_mut().enumerate() {
+            client.send(&command(at));
+        }
         signal(front_end, libc::SIGCONT);
         crowd.iter_mut().map(Client::read).collect::<Vec<_>>()
     };
@@ -171,6 +167,7 @@ fn pipelined_and_shared_writes_survive_the_end_of_servers_and_a_restart() {
         call_all(|at| format!("SET k{at} v{}", "x".repeat(4 * at * at))),
         ["OK"; 70]
     );
+
     client.expect(&assign(99), "OK");
     cluster.up.cluster(&["snapshot"]).good();
     cluster.up.kill(1);
@@ -195,14 +192,14 @@ fn pipelined_and_shared_writes_survive_the_end_of_servers_and_a_restart() {
     assert_eq!(other.read(), "[message __keyspace@0__:c set]");
 }
 
-/// Leaves tables that are too large, so that they get another layout when they are loaded.
+/// Leaves oversized hash tables, whose layout changes when they are reloaded.
 const FILL: &str = "for n = 1, 3000 do redis.call('sadd', 'big', 'm' .. n) redis.call('sadd', \
                     'set', n) redis.call('hset', 'hash', n, n) redis.call('zadd', 'zset', n / 10, \
                     n) end for n = 60, 3000 do redis.call('srem', 'set', n) redis.call('hdel', \
                     'hash', n) redis.call('zrem', 'zset', n) end for n = 900, 3000 do \
                     redis.call('srem', 'big', 'm' .. n) end";
 
-/// Stores the reply to a command, so that a difference shows in the data.
+/// Stores a command's reply, so that any difference shows up in the data.
 const RECORD: &str =
     "return redis.call('rpush', 'replies', cjson.encode(redis.call(unpack(ARGV))), math.random())";
 
@@ -233,10 +230,12 @@ fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
             assert!(reply.parse::<u64>().is_ok(), "{command}: {reply}");
         }
     };
+
     listener.expect("PSUBSCRIBE n*", "[psubscribe");
     waiter.send("BLMOVE jobs taken LEFT LEFT 0");
     until("the client waits", || client.info("blocked_clients") == 1);
     record_all(&mut client);
+
     cluster.up.cluster(&["snapshot"]).good();
     cluster.up.kill(1);
     let nodes = [cluster.restart(1), cluster.up.pid(2), cluster.up.pid(3)];
@@ -246,6 +245,7 @@ fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
         [waiter.read(), listener.read()],
         ["job", "[pmessage n* news 1]"]
     );
+
     let expect_equal = |client: &mut Client| {
         let round = client.call("INCR round");
         until("the nodes have caught up", || {
@@ -270,8 +270,8 @@ fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
     expect_equal(&mut client);
     assert_eq!(cluster.count("node.states_diverged"), 0);
 
-    // All nodes take a cursor to mean the same.
-    // A page ends after ten buckets per COUNT, and SPOP has emptied runs of several hundred.
+    // A cursor must mean the same on all nodes. COUNT is large because a page stops after 10 ×
+    // COUNT buckets, and SPOP has emptied runs of several hundred.
     let pages = nodes.map(|node| ask_server(node, "hc.enter 1 0 0\nSSCAN big 0 COUNT 150"));
     let first = pages[1]
         .split([' ', '['])
@@ -327,7 +327,7 @@ fn a_damaged_value_is_found_by_its_digest_and_repaired() {
     });
     ask_server(node, "HSET hash a wrong");
     until("the node is repaired", || {
-        // The replies to this write are equal on all nodes.
+        // This write gives the same reply on all nodes.
         client.call("HSET hash b 1");
         ask_server(node, "HGET hash a") == "right"
     });

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use system_tests::{HANG, Process, Scratch, Up, program, run, signal, until};
 
 pub(super) struct Cluster {
-    /// Further processes. They are killed before `up` removes their directory.
+    /// Declared first so that these processes are killed before `up` removes their directory.
     others: Vec<Process>,
     pub(super) up: Up,
 }
@@ -25,7 +25,7 @@ impl Cluster {
         })
     }
 
-    /// The address of the front end that `up` has started.
+    /// Returns the address of the front end started by `up`.
     pub(super) fn address(&self) -> String {
         self.up.ready["front_end"]["address"]
             .as_str()
@@ -58,18 +58,18 @@ impl Cluster {
             .to_owned()
     }
 
-    /// Process id of the front end or node that was started last.
+    /// Returns the process id of the most recently started front end or node.
     pub(super) fn newest(&self) -> u32 {
         self.others.last().unwrap().pid()
     }
 
-    /// Kills the front end that was started last, and waits for its end.
+    /// Kills the most recently started front end and waits for it to exit.
     pub(super) fn kill_newest(&mut self) {
         self.others.pop().unwrap().kill();
     }
 
-    /// Creates the key file of a client in `scratch`, and returns its path.
-    pub(super) fn key(&self, scratch: &Scratch, name: &str, rights: &[&str]) -> String {
+    /// Creates a client key file in `scratch`, and returns its path.
+    pub(super) fn key(&self, scratch: &Scratch, name: &str, permissions: &[&str]) -> String {
         let directory = self
             .up
             .config()
@@ -87,12 +87,12 @@ impl Cluster {
             &file,
         ]
         .iter()
-        .chain(rights))
+        .chain(permissions))
         .good();
         file
     }
 
-    /// Starts a front end with another key of its own, and returns its address.
+    /// Starts a front end that authenticates with `key`, and returns its address.
     pub(super) fn front_end_with_key(&mut self, key: &str) -> String {
         let mut config = self.up.config();
         let path = format!("{key}.toml");
@@ -101,10 +101,17 @@ impl Cluster {
         self.front_end(&["--config", &path])
     }
 
-    /// Starts a node again, and returns its process id.
+    /// Restarts a node, and returns its process id.
     pub(super) fn restart(&mut self, id: u16) -> u32 {
         self.spawn(&["node", "--app", "redis", "--id", &id.to_string()])
             .pid()
+    }
+
+    /// Kills the Redis server of every node started by `up`.
+    pub(super) fn kill_servers(&self) {
+        for id in self.up.ids() {
+            kill_server(self.up.pid(id));
+        }
     }
 
     fn spawn(&mut self, arguments: &[&str]) -> &mut Process {
@@ -118,7 +125,7 @@ impl Cluster {
         self.others.last_mut().unwrap()
     }
 
-    /// Sum of a counter over all nodes.
+    /// Sums a counter over all nodes.
     pub(super) fn count(&self, name: &str) -> u64 {
         let status = self.up.status();
         self.up
@@ -136,7 +143,7 @@ pub(super) fn require_server() -> Option<()> {
     prerequisites::check("redis", trial).map(drop)
 }
 
-/// The name of a program of Redis, or of the same one of Valkey.
+/// Returns a command for `redis-<tool>`, or for `valkey-<tool>` if Redis isn't installed.
 pub(super) fn installed(tool: &str) -> Command {
     let is_redis = prerequisites::runs("redis-server --version").is_ok();
     Command::new(format!(
@@ -145,7 +152,7 @@ pub(super) fn installed(tool: &str) -> Command {
     ))
 }
 
-/// A Redis of its own.
+/// A standalone Redis server.
 pub(super) struct Plain {
     _process: Process,
     pub(super) address: String,
@@ -202,12 +209,12 @@ pub(super) fn write_secret(path: &str, text: &str) -> String {
 }
 
 pub(super) fn kill_server(node: u32) {
-    hovercraft_platform::process::children(node)
-        .into_iter()
-        .for_each(|server| _ = signal(server, libc::SIGKILL));
+    for server in hovercraft_platform::process::children(node) {
+        signal(server, libc::SIGKILL);
+    }
 }
 
-/// Sends a command directly to the server of a node, and returns the reply.
+/// Sends a command directly to a node's Redis server, and returns the reply.
 pub(super) fn ask_server(node: u32, command: &str) -> String {
     let mut reply = String::new();
     until("the server of the node answers", || {
@@ -234,7 +241,7 @@ pub(super) fn connect(address: &str) -> Client {
     Client(BufReader::new(stream))
 }
 
-/// A client that sends inline commands. It shows an array as `[a b]`, and null as `nil`.
+/// A client that sends inline commands, and renders arrays as `[a b]` and null as `nil`.
 pub(super) struct Client<S = TcpStream>(BufReader<S>);
 
 impl<S: Read + Write> Client<S> {
@@ -243,7 +250,7 @@ impl<S: Read + Write> Client<S> {
     }
 
     pub(super) fn send(&mut self, line: &str) {
-        // The reply shows whether the connection was closed.
+        // A closed connection shows up when reading the reply.
         _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());
     }
 
@@ -291,7 +298,7 @@ impl<S: Read + Write> Client<S> {
         }
     }
 
-    /// A number in the reply to `INFO`.
+    /// Returns a numeric field of `INFO`.
     pub(super) fn info(&mut self, name: &str) -> u64 {
         let info = self.call("INFO");
         info.lines()

@@ -1,5 +1,5 @@
-//! A fuzzer: one user sends hostile arguments and scripts, and another one checks its own replies.
-//! `.ci/full redis` also runs it with newer servers.
+//! A fuzzer in which one user sends hostile arguments and scripts while another checks its own
+//! replies. `.ci/full redis` also runs it against newer servers.
 
 use std::thread;
 
@@ -11,12 +11,12 @@ use system_tests::{Scratch, run};
 
 use super::harness::{Client, Cluster, connect};
 
-/// Pieces of replies, as the text of an inline command.
+/// Fragments of RESP replies, escaped for an inline command.
 const PIECES: &str =
     r"\r\n \r\n \r\n \r \n \x00 +OK -ERR :777 $-1 $0 $16 $99999 *2 *-1 %9223372036854775807 _ x";
 
-/// Commands in which `@` stands for a hostile text, and `~` for one that Redis unquotes itself.
-/// Most are known to repeat it in some version.
+/// `@` is replaced by hostile text, and `~` by hostile text that Redis unquotes itself. Most of
+/// these commands are known to echo it in some version.
 const COMMANDS: &str = r##"FUNCTION LIST "@"
 FUNCTION LIST LIBRARYNAME "@" "@"
 FUNCTION LOAD "#!lua \"~\"\nreturn 1"
@@ -75,7 +75,7 @@ fn hostile(rng: &mut SmallRng) -> String {
         .replace('@', &text)
 }
 
-/// Sends hostile pipelines and transactions. Each command has to get exactly one reply of its own.
+/// Sends hostile pipelines and transactions. Each command must get exactly one reply.
 fn attack(client: &mut Client, rng: &mut SmallRng) {
     for round in 0..40 {
         let commands = Vec::from_iter((0..rng.random_range(1..5)).map(|_| hostile(rng))).join("\n");
@@ -115,7 +115,7 @@ fn hostile_arguments_and_scripts_change_no_reply_of_another_user() {
         ("writer", &[]),
         ("reader", &["--read"]),
     ]
-    .map(|(name, rights)| (name, cluster.key(&scratch, name, rights)));
+    .map(|(name, permissions)| (name, cluster.key(&scratch, name, permissions)));
     let options = users
         .each_ref()
         .map(|(name, key)| format!("--user={name}={key}"));
@@ -129,6 +129,7 @@ fn hostile_arguments_and_scripts_change_no_reply_of_another_user() {
         );
         client
     };
+
     let mut victim = log_in(0);
     let fail =
         "function_name='fail', callback=function(_, a) error({err=a[1]}) end, flags={'no-writes'}";
@@ -136,6 +137,7 @@ fn hostile_arguments_and_scripts_change_no_reply_of_another_user() {
         &format!(r##"FUNCTION LOAD "#!lua name=library\nredis.register_function{{{fail}}}""##),
         "library",
     );
+
     thread::scope(|scope| {
         let attacker = scope.spawn(|| {
             with_seeds(10, |seed| {
@@ -152,6 +154,7 @@ fn hostile_arguments_and_scripts_change_no_reply_of_another_user() {
             );
         }
     });
+
     victim.expect("SLOWLOG GET", "[]");
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }
@@ -163,7 +166,8 @@ fn a_script_that_crashes_the_servers_gets_an_error_and_has_no_effect() {
     };
     let mut client = cluster.connect();
     // The pattern overflows the stack in every known version.
-    let script = r#"EVAL "redis.call('incr', 'n') string.find(string.rep('a', 1e6), string.rep('a?', 1e6))" 0"#;
+    let script = "EVAL \"redis.call('incr', 'n') \
+                  string.find(string.rep('a', 1e6), string.rep('a?', 1e6))\" 0";
     client.send(&format!(
         "HELLO 3\nINCR n\n{script}\nINCR n\nMULTI\nINCR n\n{script}\nEXEC\nINCR n"
     ));
@@ -172,6 +176,8 @@ fn a_script_that_crashes_the_servers_gets_an_error_and_has_no_effect() {
         replies[1..],
         ["1", "ERR", "2", "OK", "QUE", "QUE", "ERR", "3"]
     );
-    (0..20).for_each(|_| cluster.connect().expect("GET n", "3"));
+    for _ in 0..20 {
+        cluster.connect().expect("GET n", "3");
+    }
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }

@@ -25,6 +25,7 @@ fn bad_input_gets_the_replies_of_redis() {
         assert!(client.read().contains(error), "{input}");
         assert_eq!(client.read(), CLOSED);
     }
+
     cluster
         .connect()
         .expect("DEBUG SLEEP 0", "ERR DEBUG command not allowed");
@@ -54,6 +55,7 @@ fn bad_input_gets_the_replies_of_redis() {
         "ERR value is out of range",
     );
     client.expect("CONFIG GET appendonly", "[appendonly no]");
+
     client.expect("DEBUG SET-DISABLE-DENY-SCRIPTS 1", "OK");
     for denied in "CONFIG SET maxmemory 1, SHUTDOWN, SUBSCRIBE a, SCRIPT FLUSH, DEBUG RELOAD \
                    NOSAVE, WAIT 1 0"
@@ -67,6 +69,7 @@ fn bad_input_gets_the_replies_of_redis() {
             "{denied}: {reply}"
         );
     }
+
     client.expect("DEBUG SLEEP 0", "OK");
     client.expect("MULTI\nSET a 1\nDEBUG SLEEP 0\nEXEC", "[OK ERR");
     client.expect("DEBUG SLEEP 1", "ERR 'debug|sleep' is not supported");
@@ -83,6 +86,7 @@ fn bad_input_gets_the_replies_of_redis() {
         r#"EVAL 'return redis.call("hc.write", "spop", "a")' 0"#,
         "ERR Unknown Redis command",
     );
+
     let endless = r#"EVAL "while true do redis.pcall('eval', '', 0) for n = 1, 1e5 do end end" 0"#;
     let reply = client.call(&format!("MULTI\n{endless}\n{endless}\nEXEC"));
     assert_eq!(reply.matches("Script killed").count(), 2, "{reply}");
@@ -108,7 +112,9 @@ fn limits_refuse_a_write_before_it_is_executed() {
         "[maxmemory 15000000]",
     );
     limited.expect(r#"EVAL "return redis.call('del', 'long', 'a')" 0"#, "1");
-    until("there is room again", || limited.call("SET a 1") == "OK");
+    until("memory is available again", || {
+        limited.call("SET a 1") == "OK"
+    });
 
     client.expect("CONFIG SET maxmemory 1\nSET a 2", "OOM");
     client.expect("CONFIG SET maxmemory 0", "OK");
@@ -143,10 +149,12 @@ fn a_script_or_transaction_whose_reply_is_too_long_has_no_effect() {
         server,
         "a script that only reads needs no undo"
     );
+
     client.expect(
         "MULTI\nINCR count\nGET long\nSELECT 1\nEXEC",
         "ERR not executed",
     );
+
     let script = client.call(r#"SCRIPT LOAD "return redis.call('getdel', 'long')""#);
     client.send(&format!("INCR count\nEVALSHA {script} 0\nINCR count"));
     let replies = [(); 3].map(|()| client.read());
@@ -154,6 +162,7 @@ fn a_script_or_transaction_whose_reply_is_too_long_has_no_effect() {
         replies[0] == "1" && replies[1].starts_with("ERR not executed") && replies[2] == "2",
         "{replies:?}"
     );
+
     kill_server(cluster.up.pid(1));
     client.expect("MULTI\nSTRLEN long\nGET count\nEXEC", "[34000001 2]");
 }
@@ -191,26 +200,30 @@ fn pops_whose_replies_exceed_an_entry_lose_nothing() {
     ));
     assert_eq!(client.read(), "OK");
     assert!(client.call("GET a") == "x".repeat(LEN));
+
     client.expect(
         r#"EVAL "for n = 1, 16 do redis.call('rpush', 'jobs', redis.call('get', 'a')) end" 0"#,
         "nil",
     );
     client.expect("MULTI\nLPOP jobs 16\nEXEC", "ERR not executed");
+
     let server = client.info("process_id");
     client.send(&"LMOVE jobs taken LEFT LEFT\n".repeat(16));
-    (0..16).for_each(|_| assert_eq!(client.read().len(), LEN));
+    for _ in 0..16 {
+        assert_eq!(client.read().len(), LEN);
+    }
     assert_eq!(client.info("process_id"), server, "no write was undone");
 
-    // The last waiter is left for a later entry.
+    // The last waiter has to be served by a later entry.
     let mut waiters = [(); 5].map(|()| cluster.connect());
-    waiters
-        .iter_mut()
-        .for_each(|waiter| waiter.send("BLMOVE jobs done LEFT LEFT 0"));
+    for waiter in &mut waiters {
+        waiter.send("BLMOVE jobs done LEFT LEFT 0");
+    }
     until("the clients wait", || client.info("blocked_clients") == 5);
     client.expect("RENAME taken jobs", "OK");
-    waiters
-        .iter_mut()
-        .for_each(|waiter| assert_eq!(waiter.read().len(), LEN));
+    for waiter in &mut waiters {
+        assert_eq!(waiter.read().len(), LEN);
+    }
 }
 
 #[test]
@@ -241,7 +254,8 @@ fn the_last_500_scripts_of_eval_are_kept_alike_by_old_and_new_servers() {
                 .collect::<String>(),
         );
     }
-    // The others still have evicted scripts when this server starts from a snapshot.
+
+    // Node 1 restarts from a snapshot, while the other servers still cache evicted scripts.
     cluster.up.cluster(&["snapshot"]).good();
     cluster.up.kill(1);
     cluster.restart(1);
@@ -258,6 +272,7 @@ fn the_last_500_scripts_of_eval_are_kept_alike_by_old_and_new_servers() {
             "[NOSCRIPT",
         );
     }
+
     assert_eq!(client.info("number_of_cached_scripts"), 501);
     let held = ask_server(cluster.up.pid(3), "hc.enter 1 0 0\nINFO memory");
     let held = held.lines().find_map(|line| {

@@ -1,4 +1,4 @@
-//! Import, export, and the upgrade of Redis by means of both.
+//! Import and export, and upgrading Redis with them.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,8 +12,9 @@ use system_tests::{Finished, Process, Scratch, finish, program, run, until};
 
 use super::harness::{Client, Cluster, Plain, ask_server, connect, installed};
 
-/// Data of every kind that an RDB file has. The list does not compress, and needs several pieces.
-const FILL: &str = r##"EVAL "for n = 1, 20000 do redis.call('rpush', 'long', redis.sha1hex(n)) end" 0
+/// Creates every kind of data that an RDB file can hold. The list is incompressible, so the file
+/// spans several chunks.
+const FILL: &str = r##"EVAL "for n=1,20000 do redis.call('rpush', 'long', redis.sha1hex(n)) end" 0
 RPUSH jobs first second
 SET later 1 PXAT 4000000000000
 XADD stream 1-1 a b
@@ -48,8 +49,8 @@ fn redis(cluster: &Cluster, arguments: &[&str]) -> Finished {
     finish(command(cluster, arguments), b"")
 }
 
-/// Takes a snapshot on all nodes, and replaces the leader by a new process, which has to restore
-/// its snapshot. Returns the process ids of all nodes.
+/// Takes a snapshot on all nodes and restarts the leader, which has to restore it. Returns the
+/// process ids of all nodes.
 fn restart_leader(cluster: &mut Cluster) -> Vec<u32> {
     cluster.up.cluster(&["snapshot"]).good();
     let leader = cluster.up.leader();
@@ -71,7 +72,7 @@ fn restart_leader(cluster: &mut Cluster) -> Vec<u32> {
 
 #[track_caller]
 fn await_digest(nodes: &[u32], digest: &str) {
-    // Inside a write, the module would refuse the command.
+    // The module would reject this command inside a write.
     until("all nodes have the data", || {
         nodes
             .iter()
@@ -204,17 +205,19 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
         Process::spawn(command(&cluster, &["import", "/dev/stdin"]).stdin(Stdio::piped())).unwrap();
     let mut pipe = importer.take_stdin().unwrap();
     let (first, second) = file.split_at(file.len() / 2);
-    // The pipe holds less than a piece, so the cluster has some pieces after this.
+    // The pipe buffers less than a chunk, so the cluster has received some once this returns.
     pipe.write_all(first).unwrap();
     client.expect("GET a\nSET a 1", "READONLY");
     let nodes = restart_leader(&mut cluster);
     client.expect("MULTI\nSET a 1\nEXEC", "EXECABORT");
     client.expect("DBSIZE", "0");
+
     pipe.write_all(second).unwrap();
     drop(pipe);
     assert!(importer.wait().unwrap().success());
     assert_eq!(waiter.read(), "first");
     watcher.expect("MULTI\nSET a 1\nEXEC", "nil");
+
     expect_filled(&mut client);
     let digest = plain.connect().call("DEBUG DIGEST");
     await_digest(&nodes, &digest);
@@ -264,12 +267,14 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
         "--source-password",
         &password,
     ];
+
     fs::write(&password, "wrong\n").unwrap();
     fs::set_permissions(&password, fs::Permissions::from_mode(0o644)).unwrap();
     assert!(redis(&cluster, &follow).bad(2).contains("chmod 600"));
     fs::set_permissions(&password, fs::Permissions::from_mode(0o600)).unwrap();
     assert!(redis(&cluster, &follow).bad(1).contains("WRONGPASS"));
     fs::write(&password, "secret\n").unwrap();
+
     let start = |cluster: &Cluster| Process::spawn(&mut command(cluster, &follow)).unwrap();
     let mut round = 0;
     let mut catch_up = |source: &mut Client, client: &mut Client| {
@@ -289,7 +294,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     client.expect("LPOP jobs", "READONLY");
-    // The source replaces this command by `SET` with a value that is longer than any request.
+    // The source replicates this as a `SET` whose value exceeds the maximum request size.
     source.expect(
         "SETRANGE zeros 17000000 x\nEVAL \"redis.call('set', 'wide', redis.call('get', \
          'zeros'))\" 0",
@@ -307,9 +312,9 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     source.expect("CLIENT KILL TYPE replica", "1");
     catch_up(&mut source, &mut client);
 
-    // These keys reach the cluster long after their first time of expiry.
+    // These keys reach the cluster long after their original expiry time.
     importer.kill();
-    // A time of delivery is copied only if the cluster's clock, which may lag, has passed it.
+    // A delivery time is only copied once the cluster's clock, which may lag, has passed it.
     source.expect("XREADGROUP GROUP group worker STREAMS log >", "[[log");
     source.expect(
         "MULTI\nSET kept 1 PX 2\nPERSIST kept\nSET gone 1 PX 500\nEXEC",
@@ -323,10 +328,11 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
             .bad(1)
             .contains("not an RDB file")
     );
+
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     client.expect("MGET kept gone", "[1 nil]");
-    // Redis 7.0 does not send `entries-read` to any replica, so only the pending entries are equal.
+    // Redis 7.0 doesn't replicate `entries-read`, so compare only the pending entries.
     let delivery = |client: &mut Client| {
         client
             .call("XINFO STREAM log FULL")
@@ -339,7 +345,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     await_digest(&nodes, &source.call("DEBUG DIGEST"));
     assert_eq!(source.info("sync_full"), 1);
 
-    // The source forgets its stream, and sends a whole file again, now from its disk.
+    // The source loses its replication history and does a full resync, this time from disk.
     source.expect(
         "CONFIG SET repl-diskless-sync no\nDEBUG SET-ACTIVE-EXPIRE 0\nDEBUG CHANGE-REPL-ID",
         "OK",
@@ -353,6 +359,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     catch_up(&mut source, &mut client);
     assert_eq!(client.info("blocked_clients"), 1);
     let was_imported = client.call("EXISTS soon") == "1";
+
     source.expect(
         "SET last 1\nCONFIG SET min-replicas-to-write 99\nINCR last",
         "NOREPLICAS",
@@ -362,7 +369,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     client.expect("INCR last", "2");
     assert_eq!(waiter.read(), "first");
     expect_filled(&mut client);
-    // On a very slow machine the key has expired before the file has arrived.
+    // On a very slow machine, the key expires before the file arrives.
     until("its expiry is notified", || {
         !was_imported || listener.read().contains("soon")
     });
@@ -373,7 +380,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     );
     source.expect("CONFIG SET min-replicas-to-write 0", "OK");
 
-    // An importer that was replaced during a failure does not take the copy back.
+    // An importer that was replaced while unresponsive must not take over again.
     client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
     let mut replaced = start(&cluster);
     catch_up(&mut source, &mut client);
@@ -386,7 +393,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     successor.signal(libc::SIGINT);
     assert!(successor.wait().unwrap().success());
 
-    // After a failover, the old master may lack writes.
+    // After a failover, the old master may be missing writes.
     let other = Plain::start(&scratch, "replica.rdb");
     let mut replica = other.connect();
     let master = plain.address.replace(':', " ");
@@ -410,7 +417,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert!(!importer.wait().unwrap().success());
     redis(&cluster, &["import", "--abort"]).good();
 
-    // Without an importer, an operator decides about the copy.
+    // With no importer running, an operator can abort or finish the copy.
     for (decision, keys) in [("--abort", "0"), ("--finish", "1")] {
         client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
         let mut importer = start(&cluster);
@@ -422,7 +429,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }
 
-/// The recipe of docs/guide/redis/moving.md. `NEW_REDIS` may name a directory with a newer
+/// Follows docs/guide/redis/moving.md. `NEW_REDIS` may point to a directory with a newer
 /// `redis-server`.
 #[test]
 fn export_and_import_upgrade_redis_without_losing_a_write() {
@@ -448,6 +455,7 @@ fn export_and_import_upgrade_redis_without_losing_a_write() {
     let mut new = Process::spawn(up.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap();
     let mut lines = BufReader::new(new.take_stdout().unwrap()).lines();
     let ready: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
+
     let mut client = old.connect();
     client.expect(&format!("{FILL}\nINCR writes"), "1");
 
@@ -469,9 +477,6 @@ fn export_and_import_upgrade_redis_without_losing_a_write() {
         "ERR IDMP is not supported",
     );
     client.expect("XADD new MAXLEN 5 1-1 idmp *", "1-1");
-    println!(
-        "the pause has lasted {:?}",
-        clock.now().since(Instant::ZERO)
-    );
+    println!("the pause lasted {:?}", clock.now().since(Instant::ZERO));
     expect_filled(&mut client);
 }

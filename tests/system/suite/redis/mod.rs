@@ -1,5 +1,5 @@
-//! The service `redis` and its front end, with real servers. `apps/redis/check/run` adds Redis's
-//! own test suite and client libraries.
+//! The `redis` service and its front end, with real servers. `apps/redis/check/run` also runs
+//! Redis's own test suite and client libraries.
 
 mod clients;
 mod connections;

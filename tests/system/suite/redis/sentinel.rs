@@ -1,12 +1,13 @@
-//! Front ends as sentinels. `apps/redis/check/run` adds real libraries for Python and Node.
+//! Front ends acting as sentinels. `apps/redis/check/run` also tests real Python and Node
+//! libraries.
 
 use system_tests::{Scratch, until};
 
 use super::harness::{Client, Cluster, connect, write_secret};
 
-/// The exchanges of libraries with a sentinel, as read from their sources in August 2026. Each line
-/// has a command and a part of its reply; an empty line begins a new connection. `AT` is the front
-/// end, and `OTHER` is another one.
+/// How client libraries talk to a sentinel, according to their sources as of August 2026. Each line
+/// has a command and part of its reply, and an empty line starts a new connection. `AT` stands for
+/// this front end and `OTHER` for another one.
 const EXCHANGES: &str = "# Jedis: JedisSentinelPool
 AUTH watch | OK
 CLIENT SETINFO LIB-NAME jedis | OK
@@ -69,12 +70,12 @@ INFO server | redis_mode:standalone
 GET __Booksleeve_TieBreak | nil
 ROLE | [master";
 
-/// The form in which a reply has an address: `host port`.
+/// Formats an address as replies do: `host port`.
 fn words(address: &str) -> String {
     address.replace(':', " ")
 }
 
-/// The addresses that a sentinel lists.
+/// Returns the addresses of the sentinels that `client`'s front end lists.
 fn listed(client: &mut Client, master: &str) -> Vec<String> {
     let reply = client.call(&format!("SENTINEL sentinels {master}"));
     let address = |entry: &str| entry.split(" runid").next().unwrap().replace(" port ", ":");
@@ -101,6 +102,7 @@ fn libraries_begin_as_with_a_real_sentinel() {
         until("the front ends know each other", || {
             listed(&mut asker, "shop").contains(&other)
         });
+
         let [at_fields, other_fields] = [&at, &other].map(|address| address.replace(':', " port "));
         let exchanges = EXCHANGES
             .replace("AT_FIELDS", &at_fields)
@@ -116,15 +118,15 @@ fn libraries_begin_as_with_a_real_sentinel() {
                 } else {
                     client.call(command)
                 };
-                // Without passwords, these show that the client may also use the data.
-                let is_about_rights = ["AUTH", "mode sentinel"]
+                // Without passwords these replies differ, because the client may also access data.
+                let depends_on_auth = ["AUTH", "mode sentinel"]
                     .iter()
                     .any(|it| [command, expected].concat().contains(it))
                     || ["SUBSCRIBE +", "PING"]
                         .iter()
                         .any(|it| exchange.contains("MasterChanged") && command.starts_with(it));
                 assert!(
-                    reply.contains(expected.trim()) || passwords.is_empty() && is_about_rights,
+                    reply.contains(expected.trim()) || passwords.is_empty() && depends_on_auth,
                     "{command}: {reply}"
                 );
             }
@@ -145,6 +147,7 @@ fn front_ends_with_one_key_list_each_other_and_move_only_the_clients_of_a_dead_o
     listener.read();
     let mut foreign = connect(&cluster.front_end_with_key(&foreign_key));
     foreign.expect("SET a 1\nINFO", "# Server");
+
     let [used, unused] = [(); 2].map(|()| {
         let address = cluster.front_end(&[]);
         let event = listener.read();
@@ -158,7 +161,7 @@ fn front_ends_with_one_key_list_each_other_and_move_only_the_clients_of_a_dead_o
     assert_eq!(listed(&mut asker, "mymaster"), [used.clone(), unused]);
     assert_eq!(listed(&mut foreign, "mymaster"), [""; 0]);
 
-    // A client that polls all sentinels stays where it is.
+    // A client that polls all sentinels must not be moved.
     let mut user = connect(&used);
     let ask = "SENTINEL get-master-addr-by-name mymaster";
     user.expect("GET a", "1");

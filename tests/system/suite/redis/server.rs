@@ -1,4 +1,4 @@
-//! The server as a child of its node: its sandbox, its output, its failures and its version.
+//! The Redis server as a child process of its node: sandboxing, output, failures and versions.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,7 +12,7 @@ use system_tests::{Process, finish, program, run, unicast_config, until};
 
 use super::harness::{Client, connect, kill_server};
 
-/// Nodes whose `redis-server` is a script of the test.
+/// Nodes whose `redis-server` is a wrapper script controlled by the test.
 struct Wrapped {
     front_ends: Vec<Process>,
     nodes: Nodes,
@@ -55,7 +55,7 @@ impl Wrapped {
         fs::rename(self.file("new"), self.file(name)).unwrap();
     }
 
-    /// Makes each later start of a server run these commands first.
+    /// Makes future server starts run `commands` first.
     fn wrap(&self, commands: &str) {
         let script = format!(
             "#!/bin/bash\n{commands}\nexec {} \"$@\"\n",
@@ -80,7 +80,8 @@ impl Wrapped {
         format!("LD_PRELOAD+=' {}'", self.file("intruder.so"))
     }
 
-    /// The program, with a secret in its environment and the key file as descriptor 200.
+    /// Returns a `hovercraft` command with a secret in its environment and the key file open as
+    /// fd 200.
     fn command(&self) -> Command {
         let mut command = Command::new("bash");
         command
@@ -99,7 +100,7 @@ impl Wrapped {
             .start_program(id, self.command(), &["--app", "redis"]);
     }
 
-    /// Starts a front end, and connects to it when the cluster is ready.
+    /// Waits for the cluster, then starts a front end and connects to it.
     fn connect(&mut self) -> Client {
         self.nodes.cluster(&["wait", "--timeout", "55"]).good();
         let mut command = Command::new(program());
@@ -117,7 +118,7 @@ impl Wrapped {
         connect(&line.replace("listening on redis://", ""))
     }
 
-    /// Process ids of the newest server of a node, and of the node.
+    /// Returns the process ids of a node's latest server and of the node itself.
     fn pids(&self, id: u16) -> [u32; 2] {
         until("the log names the server", || {
             self.nodes.log(id).contains("server pid=")
@@ -141,10 +142,10 @@ impl Wrapped {
         .map(|it| it.parse().unwrap())
     }
 
-    /// Waits for the end of a node, and checks its last words.
+    /// Waits for a node to exit, and checks its exit code and last error.
     #[track_caller]
     fn expect_end(&mut self, id: u16, code: i32, words: &[&str]) {
-        let ended = self.nodes.ended(id);
+        let ended = self.nodes.wait_for_exit(id);
         let log = self.nodes.log(id);
         let last = log
             .rsplit("\nerror")
@@ -187,6 +188,7 @@ fn an_escaped_server_reaches_nothing_of_its_node() {
         "sandbox",
         prerequisites::holds(is_enforced, "the kernel lacks Landlock or seccomp")
     );
+
     cluster.wrap(&format!(
         "export KEY={}\n{}",
         cluster.file("key"),
@@ -227,7 +229,7 @@ fn an_escaped_server_reaches_nothing_of_its_node() {
             .unwrap();
         if u64::from_str_radix(blocked, 16).unwrap() & 1 << (libc::SIGWINCH - 1) == 0 {
             let thread: libc::pid_t = thread.file_name().to_str().unwrap().parse().unwrap();
-            // SAFETY: the call takes three numbers.
+            // SAFETY: `tgkill` takes no pointers.
             unsafe { libc::syscall(libc::SYS_tgkill, server, thread, libc::SIGWINCH) };
             attacks += 1;
             until("the thread has reported", || {
@@ -241,6 +243,7 @@ fn an_escaped_server_reaches_nothing_of_its_node() {
         vec![" own."; attacks],
         "without the sandbox:{free}"
     );
+
     assert!(client.info("used_memory_rss") > 1 << 20);
     assert!(cluster.nodes.log(1).contains("Landlock (version"));
     let doctor = run([
@@ -265,11 +268,13 @@ fn a_node_whose_log_is_not_read_serves_a_server_that_logs() {
         .arg(cluster.nodes.path());
     let mut node = Process::spawn(command.env("RUST_LOG", "warn").stderr(Stdio::piped())).unwrap();
     cluster.nodes.init(&["--timeout", "55"]).good();
+
     let script = "for n = 1, 5000 do redis.log(redis.LOG_WARNING, 'noise' .. string.rep('x', \
                   900)) end return 7";
     cluster
         .connect()
         .expect(&format!("EVAL \"{script}\" 0"), "7");
+
     let mut lines = BufReader::new(node.take_stderr().unwrap())
         .lines()
         .map(Result::unwrap);
@@ -299,9 +304,9 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
 
     // The next two servers are killed as they start.
     let tokens = ["one", "two"].map(|name| cluster.file(name));
-    tokens
-        .iter()
-        .for_each(|token| fs::write(token, "").unwrap());
+    for token in &tokens {
+        fs::write(token, "").unwrap();
+    }
     cluster.wrap(&format!(
         "if rm {} || rm {}; then kill -9 $$; fi",
         tokens[0], tokens[1]
@@ -321,7 +326,7 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     client.send("INCRBYFLOAT number 9.9");
     cluster.expect_end(1, 1, &["cannot continue on this node", "SIGKILL"]);
 
-    // The entry was harmless.
+    // The entry itself was harmless, so it applies after a restart.
     cluster.wrap("ulimit -d 400000");
     cluster.start(1);
     let mut client = cluster.connect();
@@ -360,7 +365,8 @@ fn only_another_patch_release_of_the_server_is_admitted() {
             .find_map(|it| it.strip_prefix("v="))
             .unwrap();
         let release = |version: &str| format!(" {}", version.rsplit_once('.').unwrap().0);
-        // Installs a copy of the server in whose version one digit differs.
+
+        // Installs a copy of the server with one digit of its version changed.
         let pretend = |cluster: &Wrapped, at: usize| {
             let mut bytes = fs::read(&cluster.real).unwrap();
             let mut other = version.to_owned();
@@ -373,12 +379,16 @@ fn only_another_patch_release_of_the_server_is_admitted() {
                 },
             );
             let text = String::from_iter(bytes.iter().map(|byte| char::from(byte & 127)));
-            text.match_indices(version)
-                .for_each(|(at, _)| bytes[at..][..other.len()].copy_from_slice(other.as_bytes()));
+            for (at, _) in text.match_indices(version) {
+                bytes[at..][..other.len()].copy_from_slice(other.as_bytes());
+            }
             cluster.install("redis-server", &bytes);
             other
         };
-        (1..=3).for_each(|id| cluster.start(id));
+
+        for id in 1..=3 {
+            cluster.start(id);
+        }
         let mut client = cluster.connect();
         client.expect("INCR a", "1");
 

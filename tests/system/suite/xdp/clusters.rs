@@ -34,7 +34,7 @@ fn single_datagrams_bypass_the_kernel_and_other_traffic_reaches_it() {
     remote.send_to(b"udp", local.local_addr().unwrap()).unwrap();
     assert_eq!(local.recv(&mut [0; 8]).unwrap(), 3);
 
-    // The kernel learns of a closed port by ICMP.
+    // The kernel learns about the closed port from ICMP.
     local.connect((address(Host::Clients), 7498)).unwrap();
     local.send(b"to a closed port").unwrap();
     assert_eq!(
@@ -42,7 +42,7 @@ fn single_datagrams_bypass_the_kernel_and_other_traffic_reaches_it() {
         ErrorKind::ConnectionRefused
     );
 
-    // This port has the number of a redirected UDP port.
+    // This TCP port has the same number as a redirected UDP port.
     let listener = on(node, || TcpListener::bind((address(node), 7400))).unwrap();
     let at = listener.local_addr().unwrap();
     on(Host::Clients, || TcpStream::connect_timeout(&at, HANG))
@@ -67,7 +67,7 @@ fn the_nodes_follow_routes_new_mac_addresses_and_a_new_interface() {
     let Some(mut site) = Site::enter(Network::Nat, "fan_out = 'unicast'") else {
         return;
     };
-    // Without its rules the router translates no addresses.
+    // Flushing the rules turns the NAT into a plain router.
     sh(
         "ip netns exec nat nft flush ruleset && for id in 1 2 3; do ip -n n$id route add \
          192.168.77.0/24 via 10.77.0.100 || exit 1; done",
@@ -102,8 +102,8 @@ fn the_nodes_follow_routes_new_mac_addresses_and_a_new_interface() {
     load.finish();
 }
 
-/// A redirect would take the leader's multicast away from the aggregator, and a frame that the
-/// leader writes into its ring would not reach an aggregator on its own host.
+/// Redirecting the leader's multicast would hide it from the aggregator, and frames sent through
+/// the leader's ring would not reach an aggregator on the same host.
 #[test]
 #[ignore = "second tier"]
 fn a_mixed_cluster_has_its_aggregator_on_the_host_of_a_node() {
@@ -167,7 +167,7 @@ fn the_router_uses_its_rings() {
     site.start(ROUTER, Host::Gateway, XDP);
     site.status();
 
-    // A client of a router does not retry, and the nodes may not have registered yet.
+    // A router's clients don't retry, and the nodes may not have registered yet.
     let mut replies = 0;
     until("20 requests are answered", || {
         let finished = run_on(
@@ -175,7 +175,9 @@ fn the_router_uses_its_rings() {
             &[],
             &["kv", "--config", XDP, "--timeout", "2", "set", "a", "1"],
         );
-        replies += u64::from(finished.code == Some(0));
+        if finished.code == Some(0) {
+            replies += 1;
+        }
         replies == 20
     });
     assert!(site.counter(ROUTER, "socket.ring_received_datagrams.") >= replies);
@@ -238,7 +240,7 @@ fn a_client_bypasses_the_kernel_only_if_it_asks_for_that() {
 #[test]
 #[ignore = "second tier"]
 fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers() {
-    // With these times a busy machine alone causes no election.
+    // These timeouts are long enough that a busy machine alone causes no election.
     let keys = "timing = { tick_ms = 50, acknowledged_within_ms = 2000, hang_timeout_ms = 60000 }";
     let Some(mut site) = Site::enter(Network::Bridge, keys) else {
         return;
@@ -257,8 +259,7 @@ fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers
                 .unwrap();
         }
     };
-    // A running node may be faster than the attacker. A paused one gets more frames than all its
-    // rings hold.
+    // A running node might keep up with the attacker, so pause one to overflow its rings.
     site.process(Role::Node(follower)).pause();
     flood(follower, 10_000);
     site.process(Role::Node(follower)).signal(libc::SIGCONT);
@@ -314,7 +315,7 @@ fn a_killed_node_is_noticed_leaves_nothing_attached_and_restarts_immediately() {
     }
     load.answered(50);
 
-    // The second start finds the queue still busy, because the kernel frees it late.
+    // The kernel releases the queue lazily, so the second restart finds it still busy.
     site.start_nodes([victim]);
     site.wait_for_rise(Role::Node(victim), "applier.writes_applied", 100);
     site.kill(victim);
@@ -324,7 +325,7 @@ fn a_killed_node_is_noticed_leaves_nothing_attached_and_restarts_immediately() {
     load.finish();
 }
 
-/// Chaos relies on this. Rules on the hosts would let the heartbeats pass.
+/// Chaos relies on this, because firewall rules on the hosts would let heartbeats through.
 #[test]
 #[ignore = "second tier"]
 fn a_partition_on_the_bridge_stops_the_frames_of_the_rings() {
@@ -353,11 +354,11 @@ fn a_partition_on_the_bridge_stops_the_frames_of_the_rings() {
     load.finish();
 }
 
-/// Waits for a period of load in which under 1 % of the nodes' datagrams use a socket, by their own
-/// counters and by those of the kernel. A run that goes through a socket as one buffer counts once.
+/// Waits for a period of load in which under 1% of the nodes' datagrams use a socket, according to
+/// both their counters and the kernel's. A run sent or received as one buffer counts once.
 ///
-/// One datagram a second uses the socket for each destination. So a period in which a busy machine
-/// stalls the load has a higher share, and the next one is tried.
+/// One datagram per second and destination always uses the socket. That share is higher when a busy
+/// machine stalls the load, in which case we try again.
 #[track_caller]
 fn wait_until_the_nodes_bypass_the_kernel(site: &Site, load: &Load) {
     until("under 1 % of the datagrams use a socket", || {

@@ -29,8 +29,7 @@ fn run_suite(queues: u32) {
     for host in [SENDERS, RECEIVERS] {
         recreate_interface(host, queues);
     }
-    // While ARP is pending, the kernel holds only a part of a batch, and may let the rest overtake
-    // it.
+    // While ARP is pending, the kernel queues only part of a batch, and the rest may overtake it.
     sh(&format!(
         "ip -n n2 link set eth0 address 02:00:00:00:00:22 && ip -n n1 neighbour replace {} lladdr \
          02:00:00:00:00:22 dev eth0",
@@ -47,8 +46,8 @@ fn run_suite(queues: u32) {
         .timeout(HANG);
     on(SENDERS, || suite.run()).unwrap();
 
-    // The sockets receive only what a host sends to itself. They transmit runs and one batch a
-    // second, and the other frames come from the ring.
+    // Sockets should only receive what a host sends to itself, and only transmit runs plus one
+    // batch per second. All other frames use the rings.
     let senders = KernelCounters::of(SENDERS);
     let receivers = KernelCounters::of(RECEIVERS);
     assert!(

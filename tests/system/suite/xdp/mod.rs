@@ -1,6 +1,6 @@
 //! The `xdp` datapath between hosts in network namespaces. These tests need root.
 //!
-//! Each test runs itself again in namespaces of its own, like those in [`crate::networks`].
+//! Each test re-executes itself in new namespaces, like those in [`crate::networks`].
 
 mod clusters;
 mod conformance;

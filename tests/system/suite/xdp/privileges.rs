@@ -1,4 +1,4 @@
-//! Capabilities, and what `doctor` says if a node could not attach.
+//! Capabilities, and what `doctor` reports when a node couldn't attach.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -62,7 +62,7 @@ fn no_thread_keeps_the_capabilities() {
 
 /// Starts a node as systemd would: as an ordinary user with ambient capabilities.
 fn start_unprivileged(site: &mut Site, id: u16, template: &str) {
-    // That user may be unable to reach the build directory, and trusts only a key file of its own.
+    // That user may not have access to the build directory, and only trusts a key file it owns.
     let binary = &PathBuf::from(format!("/run/hovercraft-{id}"));
     let key = &format!("/run/nobody-{id}.key");
     let config = &format!("/run/nobody-{id}.toml");

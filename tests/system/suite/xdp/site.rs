@@ -17,13 +17,13 @@ use system_tests::{Finished, finish, items, program, until};
 
 use crate::networks::{is_in_namespaces, nodes};
 
-/// The configuration with `datapath = "xdp"`. Commands read it too, and have to use sockets.
+/// The configuration with `datapath = "xdp"`. Commands read it too, but must still use sockets.
 pub(super) const XDP: &str = "/run/xdp.toml";
 /// The same configuration with the default datapath.
 pub(super) const SOCKETS: &str = "/run/sockets.toml";
 pub(super) const KEY: &str = "/run/key";
 
-/// A command prefix that takes from root what the datapath needs.
+/// A command prefix that drops the capabilities that the datapath needs.
 pub(super) const WITHOUT_CAPABILITIES: [&str; 2] = [
     "setpriv",
     "--bounding-set=-net_raw,-net_admin,-bpf,-sys_admin",
@@ -32,15 +32,15 @@ pub(super) const WITHOUT_CAPABILITIES: [&str; 2] = [
 /// Three hosts for nodes, two for network roles, and one for the clients.
 pub(super) struct Site {
     namespaces: Namespaces,
-    /// By the name of their role.
+    /// Keyed by role name.
     processes: BTreeMap<String, Process>,
 }
 
 impl Site {
-    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns
-    /// `None`.
+    /// Sets up the hosts if called inside the namespaces. Otherwise reruns the calling test in them
+    /// and returns `None`.
     ///
-    /// `keys` are further lines of the configuration.
+    /// `keys` are extra configuration lines.
     pub(super) fn enter(network: Network, keys: &str) -> Option<Self> {
         if !is_in_namespaces("xdp") {
             return None;
@@ -104,7 +104,7 @@ impl Site {
         self.leader();
     }
 
-    /// Kills a node with SIGKILL, and returns when its process has ended.
+    /// Kills a node with SIGKILL and waits for it to exit.
     pub(super) fn kill(&mut self, id: u16) {
         self.processes
             .remove(&Role::Node(id).to_string())
@@ -120,7 +120,7 @@ impl Site {
         self.namespaces.filter(links).unwrap();
     }
 
-    /// Returns the output of `status --json` as soon as all processes answer.
+    /// Polls `status --json` until all processes answer.
     pub(super) fn status(&self) -> Value {
         let mut status = Value::Null;
         until("all processes answer", || {
@@ -144,8 +144,8 @@ impl Site {
         leader.expect("the loop ends with a leader") as u16
     }
 
-    /// Returns the sum of a process's counters whose names start with `prefix`. A node that still
-    /// waits for its cluster may have none, which counts as 0.
+    /// Sums a process's counters that start with `prefix`. A node still waiting for its cluster may
+    /// have none, which counts as 0.
     pub(super) fn counter(&self, role: Role, prefix: &str) -> u64 {
         try_sum(report(&self.status(), role), prefix).unwrap_or(0)
     }
@@ -159,7 +159,7 @@ impl Site {
         });
     }
 
-    /// Waits until further datagrams have passed the rings of a process, in both directions.
+    /// Waits until more datagrams have passed through a process's rings in both directions.
     #[track_caller]
     pub(super) fn wait_for_rings(&self, role: Role) {
         self.wait_for_rise(role, "socket.ring_received_datagrams.", 100);
@@ -217,7 +217,7 @@ pub(super) fn load(config: &str) -> Load {
     })
 }
 
-/// Calls `work` on a host. Its threads and sockets stay there.
+/// Runs `work` in a host's namespace, which its threads and sockets inherit.
 pub(super) fn on<T: Send>(host: Host, work: impl FnOnce() -> T + Send) -> T {
     let visit = || {
         Namespaces::move_thread(host).unwrap();
@@ -248,7 +248,7 @@ pub(super) fn is_attached(host: Host) -> bool {
         .contains("xdp")
 }
 
-/// Replaces the interface of a host by a new one with the same IP address and this many queues.
+/// Recreates a host's interface with the same IP address and the given number of queues.
 pub(super) fn recreate_interface(host: Host, queues: u32) {
     let name = host.name();
     let queues = format!("numtxqueues {queues} numrxqueues {queues}");
@@ -261,7 +261,7 @@ pub(super) fn recreate_interface(host: Host, queues: u32) {
     .unwrap();
 }
 
-/// What the kernel has counted on a host, independently of the datapath's own counters.
+/// The kernel's counters for a host, which are independent of the datapath's own.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KernelCounters {
     /// Datagrams that were read from UDP sockets. A run that is one buffer counts once.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::first::class;
 
-/// The balances of one partition. They may be negative.
+/// Account balances in one partition.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Accounts(BTreeMap<u64, i64>);
 

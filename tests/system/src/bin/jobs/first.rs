@@ -6,7 +6,8 @@ use std::fmt;
 use hovercraft::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// The id of a job. Like a UUID, it is a text for people and otherwise exactly 16 bytes.
+/// A job id. Like a UUID, it serializes as a string in human-readable formats and as exactly 16
+/// bytes otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Id(u128);
 
@@ -56,7 +57,7 @@ pub(super) fn class(is_read: bool) -> Class {
     if is_read { Class::Read } else { Class::Write }
 }
 
-/// A queue for at most `LIMIT` jobs.
+/// A queue of at most `LIMIT` jobs.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Jobs<const LIMIT: usize = 1000> {
     pub(super) queue: Queue,
@@ -79,7 +80,7 @@ pub(super) enum Request {
     Drop(Id),
 }
 
-/// The texts of all jobs after the request.
+/// The text of every job in the queue after the request.
 pub(super) type Reply = Vec<String>;
 
 impl<const LIMIT: usize> Service for Jobs<LIMIT> {

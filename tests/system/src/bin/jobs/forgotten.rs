@@ -1,7 +1,7 @@
-//! The first program of the job queue with a changed `apply` and the same `VERSION`: it accepts
-//! only three jobs.
+//! The `first` job queue with a changed `apply`, which accepts only three jobs, but no `VERSION`
+//! bump.
 //!
-//! It is an executable of its own, because nodes tell such programs apart by their build ids.
+//! This has to be a separate executable because nodes tell builds apart by their build id.
 
 mod first;
 

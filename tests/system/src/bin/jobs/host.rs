@@ -1,8 +1,8 @@
-//! An application with its own command line, which contains the commands twice: as `jobs status`,
-//! and as `jobs admin status`.
+//! An application that nests the HovercRaft commands in its own command line twice: as
+//! `jobs status` and as `jobs admin status`.
 //!
-//! It has all that could disturb them: a required option, a global `--config`, its own `node`
-//! command, a tokio runtime and a `tracing` subscriber.
+//! It includes everything that might interfere with them: a required option, a global `--config`,
+//! its own `node` command, a tokio runtime and a `tracing` subscriber.
 
 use std::process::ExitCode;
 

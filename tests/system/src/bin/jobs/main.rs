@@ -1,22 +1,22 @@
-//! The programs of a job queue, for the tests of upgrades. The environment variable `JOBS_PROGRAM`
-//! chooses one. All of them call their service `jobs`.
+//! Variants of a job queue for the upgrade tests, selected by the `JOBS_PROGRAM` environment
+//! variable. They all name their service `jobs`.
 //!
-//! | program | `VERSION` | differs from `first` |
+//! | Variant | `VERSION` | Difference from `first` |
 //! |---|---|---|
 //! | `first` | 1 | |
-//! | `appended` | 2 | has the request `Clear` at the end |
-//! | `fields` | 2 | has new fields at two depths of the state, and a request that reads them |
-//! | `inserted` | 1 | has the request `Peek` in the middle |
-//! | `inserted-raised` | 2 | the same |
-//! | `migrated` | 2 | has priorities in requests and state, and contains `first` |
-//! | `third` | 3 | is `migrated` without `first` |
-//! | `other` | 1 | is a counter |
-//! | `tagged` | 1 | has requests that the encoding cannot carry |
-//! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
-//! | `blobs` | 1 | stores texts in a table instead |
-//! | `shop` | 1 | has a feed of orders instead |
-//! | `bank` | 1 | is a parallel service with accounts instead |
-//! | `host` | 1 | has its own clap parser, which contains the commands |
+//! | `appended` | 2 | appends a `Clear` request |
+//! | `fields` | 2 | adds state fields at two depths, and a request that reads them |
+//! | `inserted` | 1 | inserts a `Peek` request in the middle |
+//! | `inserted-raised` | 2 | same as `inserted` |
+//! | `migrated` | 2 | adds priorities to requests and state, and migrates from `first` |
+//! | `third` | 3 | `migrated` without the migration |
+//! | `other` | 1 | a counter |
+//! | `tagged` | 1 | has requests that the encoding cannot represent |
+//! | `rows-1` to `rows-3` | 1 to 3 | a table whose rows gain a field in each version |
+//! | `blobs` | 1 | a table of strings |
+//! | `shop` | 1 | a feed of orders |
+//! | `bank` | 1 | a parallel service with accounts |
+//! | `host` | 1 | nests the commands in its own clap parser |
 
 mod bank;
 mod first;
@@ -80,8 +80,8 @@ mod appended {
     }
 }
 
-/// The new fields count from the start of each node's program, so they differ between nodes until
-/// the version changes.
+/// The new fields start accumulating when each node switches to this build, so they differ between
+/// nodes until the version changes.
 mod fields {
     use super::first::Reply;
     use super::*;
@@ -114,7 +114,7 @@ mod fields {
         List,
         Add(Id, String),
         Drop(Id),
-        /// Returns the new fields. It is a write, so the replicas compare their replies.
+        /// Returns the new fields. This is a write so that the replicas compare their replies.
         Audit,
     }
 
@@ -132,13 +132,8 @@ mod fields {
         fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
             match request {
                 Request::Add(id, text) => {
-                    _ = self.queue.jobs.insert(
-                        id,
-                        Job {
-                            text,
-                            origin: "client".to_owned(),
-                        },
-                    )
+                    let origin = "client".to_owned();
+                    self.queue.jobs.insert(id, Job { text, origin });
                 }
                 Request::Drop(id) => _ = self.queue.jobs.remove(&id),
                 Request::Audit => {
@@ -161,7 +156,7 @@ mod fields {
     }
 }
 
-/// The bytes of `Drop` in the first program are those of `Peek` in this one.
+/// `Peek` takes over the encoding that `Drop` has in `first`.
 mod inserted {
     use super::first::{Job, Queue, Reply};
     use super::*;
@@ -217,10 +212,10 @@ mod migrated {
     use super::first::Reply;
     use super::*;
 
-    /// The priority of the jobs of version 1.
+    /// Priority given to jobs migrated from version 1.
     const NORMAL: u8 = 5;
 
-    /// The jobs by their priority. Only version 2 contains the first program.
+    /// Jobs ordered by priority. Only version 2 includes the migration from `first`.
     #[derive(Default, Serialize, Deserialize)]
     pub(super) struct Jobs<const VERSION: u32>(BTreeMap<(u8, Id), String>);
 
@@ -238,16 +233,15 @@ mod migrated {
         const VERSION: u32 = VERSION;
 
         fn migration() -> Option<Migration<Self>> {
+            if VERSION != 2 {
+                return None;
+            }
+
             let convert = |old: first::Jobs| {
-                Self(
-                    old.queue
-                        .jobs
-                        .into_iter()
-                        .map(|(id, job)| ((NORMAL, id), job.text))
-                        .collect(),
-                )
+                let jobs = old.queue.jobs.into_iter();
+                Self(jobs.map(|(id, job)| ((NORMAL, id), job.text)).collect())
             };
-            (VERSION == 2).then(|| Migration::new(first::Jobs::default, convert))
+            Some(Migration::new(first::Jobs::default, convert))
         }
 
         fn classify(request: &Request) -> Class {
@@ -270,7 +264,7 @@ mod migrated {
     }
 }
 
-/// Adds up its requests. The first program would read the number 0 as `List`.
+/// Sums its requests. `first` would decode a 0 as `List`.
 #[derive(Default, Serialize, Deserialize)]
 struct Other(u64);
 
@@ -322,7 +316,7 @@ mod tagged {
     }
 }
 
-/// Runs a program without a simulation, which would take long to compile for each service.
+/// Leaves out the simulator, which would be slow to compile for every service.
 fn run<S: Service + Default>() -> ExitCode {
     Program::new("jobs").app(App::new("jobs", S::default)).run()
 }
@@ -347,7 +341,7 @@ fn main() -> ExitCode {
         "rows-3" => run::<rows::Rows<rows::Third>>(),
         unknown => {
             eprintln!(
-                "JOBS_PROGRAM is {unknown:?}; {} lists the programs",
+                "JOBS_PROGRAM is {unknown:?}; see {} for the valid values",
                 file!()
             );
             ExitCode::from(2)

@@ -1,27 +1,25 @@
-//! Three versions of a service with a large table. The second and the third each add a field to its
-//! rows.
+//! Three versions of a service with a large table. Versions 2 and 3 each add a field to the rows.
 
 use hovercraft::{Class, Context, QueryContext, Service, Table};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The state, with the rows of one version.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(bound = "R: Row")]
 pub(super) struct Rows<R>(Table<u32, R>);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Raises the counters of so many rows from a key on.
+    /// Increments the counters in a range of rows, given as first key and count.
     Raise(u32, u32),
-    /// Returns the number of rows, the sums of their three fields, and the size of the table.
+    /// Returns the row count, the sum of each of the three fields, and the table size.
     Sums,
 }
 
 pub(super) trait Row: Default + Serialize + DeserializeOwned + Send + 'static {
     const VERSION: u32;
 
-    /// The counter, and the new fields that this type has.
+    /// Returns the counter, followed by the fields added up to this version.
     fn fields(&mut self) -> Vec<&mut u64>;
 }
 
@@ -40,8 +38,7 @@ pub(super) struct Second {
     text: [[u8; 32]; 2],
 }
 
-/// Has dropped the default and the alias of the second version, although rows of the first are
-/// left.
+/// Drops version 2's default and alias, even though rows written by version 1 remain.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Third {
     limit: u64,
@@ -100,10 +97,9 @@ impl<R: Row> Service for Rows<R> {
         let mut sums = [self.0.len(), 0, 0, 0, self.0.size()];
         for (_, mut row) in self.0.iter() {
             let known = row.fields().into_iter().take(context.version() as usize);
-            sums[1..]
-                .iter_mut()
-                .zip(known)
-                .for_each(|(sum, field)| *sum += *field);
+            for (sum, field) in sums[1..].iter_mut().zip(known) {
+                *sum += *field;
+            }
         }
         sums
     }

@@ -1,4 +1,4 @@
-//! The shop of docs/guide/feeds.md, for the Python consumer in docs/guide/http.md.
+//! The shop from docs/guide/feeds.md, used by the Python consumer in docs/guide/http.md.
 
 use hovercraft::feed::{Cursor, Page};
 use hovercraft::{Class, Context, Feed, QueryContext, Service};
