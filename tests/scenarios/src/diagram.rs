@@ -1,7 +1,7 @@
-//! Opens the page of a recorded run in a real browser without a screen.
+//! Opens the page for a recorded run in a headless browser.
 //!
-//! The browser is `$HOVERCRAFT_CHROMIUM`, or else a Chromium on the `PATH`. Without a browser these
-//! tests print a message and check nothing.
+//! The browser is `$HOVERCRAFT_CHROMIUM`, or a Chromium on the `PATH`. Without one, these tests
+//! print a message and are skipped.
 
 use std::fs;
 use std::io::Read;
@@ -18,13 +18,9 @@ use simulator::recording::{Datagram, Fate, Recording, RecordingConfig};
 use simulator::registers::{Request, describe_reply, describe_request};
 use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 
-/// A page of a run with a crash shows what happened in it.
-///
-/// 1. The leader of three nodes is killed under load, on a network that loses a third of the
-///    datagrams.
-/// 2. Another node becomes leader.
-/// 3. The page must show the crash, both leaders, and exactly the datagrams that were in flight
-///    during the period in view.
+/// The leader of three nodes is killed under load, on a network that loses a third of all
+/// datagrams. The page must show the crash, both leaders, and exactly the datagrams that were in
+/// flight during the visible period.
 #[test]
 #[ignore = "second tier"]
 fn the_page_shows_a_crash_and_the_datagrams_around_it() {
@@ -50,7 +46,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
         "the node stays down until the end"
     );
 
-    // The page must show every datagram that was in flight during the period in view, and no other.
+    // The page shows exactly the datagrams that were in flight during the visible period.
     let visible = |datagram: &&Datagram| {
         let end = datagram.fate.at().unwrap_or(recording.end).as_nanos();
         datagram.from != datagram.to && datagram.sent.as_nanos() <= to && end >= from
@@ -75,6 +71,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     assert_eq!(drawn["crosses"]["lost"], json!(lost));
     assert_eq!(drawn["crosses"]["no receiver"], json!(no_receiver));
     assert_eq!(drawn["datagrams"], json!(count(&|_| true)));
+
     for kind in [
         "request",
         "response",
@@ -90,6 +87,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
         );
         assert_ne!(drawn["kinds"][kind], json!(0), "{kind}");
     }
+
     let mut leaders: Vec<(u64, &str)> = drawn["terms"]
         .as_array()
         .unwrap()
@@ -107,6 +105,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
         leaders.iter().any(|leader| leader.1 != leaders[0].1),
         "{leaders:?}"
     );
+
     let operations = recording
         .operations()
         .filter(|operation| operation.call.as_nanos() <= to)
@@ -120,7 +119,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     );
     assert_eq!(drawn["violation"], Value::Null);
 
-    // Filters in the page address apply too.
+    // Filters in the URL apply too.
     let sender = Party::Node(crashed);
     let less = browser.drawn(
         &file,
@@ -129,11 +128,13 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     let appends = count(&|datagram| datagram.kind == "append" && datagram.from == sender);
     assert_eq!(less["kinds"], json!({ "append": appends }));
     assert!(appends > 0 && appends < count(&|_| true));
+
     let crosses = browser.drawn(&file, &format!("t={from}ns..{to}ns&fate=lost"));
     assert_eq!(
         (&crosses["arrows"], &crosses["crosses"]),
         (&json!(0), &json!({ "lost": lost }))
     );
+
     let text = "pre-vote request";
     let found = browser.drawn(
         &file,
@@ -153,7 +154,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     );
 }
 
-/// A script in the page uses the functions behind the buttons and reads colours from the canvas.
+/// Injects a script that calls the functions behind the buttons and reads colours from the canvas.
 #[test]
 #[ignore = "second tier"]
 fn the_page_opens_at_the_failure_and_its_controls_work() {
@@ -171,7 +172,8 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
             r"
             const page = window.hovercraft;
             const colour = (name) => {{
-                const pen = Object.assign(document.createElement('canvas'), {{ width: 1, height: 1 }}).getContext('2d');
+                const size = {{ width: 1, height: 1 }};
+                const pen = Object.assign(document.createElement('canvas'), size).getContext('2d');
                 pen.fillStyle = name;
                 pen.fillRect(0, 0, 1, 1);
                 return Array.from(pen.getImageData(0, 0, 1, 1).data.slice(0, 3));
@@ -180,7 +182,9 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
             const details = document.getElementById('details').textContent;
             page.setView({from}, {to});
             const all = page.drawn;
-            const terms = all.terms.filter((term) => Math.min(term.to, {to}) - Math.max(term.from, {from}) > 1e6);
+            const terms = all.terms.filter(
+                (term) => Math.min(term.to, {to}) - Math.max(term.from, {from}) > 1e6
+            );
             const colours = terms.map((term) => {{
                 const middle = (Math.max(term.from, {from}) + Math.min(term.to, {to})) / 2;
                 return [term.term, page.colourAt(term.process, middle), colour(term.colour)];
@@ -196,7 +200,8 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
             const whole = page.drawn;
             page.select('datagram', 0);
             const selected = document.getElementById('details').textContent;
-            const press = (key) => document.body.dispatchEvent(new KeyboardEvent('keydown', {{ key, bubbles: true }}));
+            const press = (key) =>
+                document.body.dispatchEvent(new KeyboardEvent('keydown', {{ key, bubbles: true }}));
             const span = () => page.view.to - page.view.from;
             const spans = [span()];
             for (const key of ['+', '+', '-']) {{
@@ -219,13 +224,14 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
             canvas.dispatchEvent(new PointerEvent('pointerup', at));
             const clicked = document.getElementById('details').textContent;
             return {{
-                first, details, colours, blank, all, without, none, whole, selected, spans, closed, next, tip, clicked,
+                first, details, colours, blank, all, without, none, whole,
+                selected, spans, closed, next, tip, clicked,
             }};
             "
         ),
     );
-    // The page opens at the end of the run: the point where the check gave up on a cluster that did
-    // not recover.
+
+    // The page opens at the end of the run, where the liveness check timed out.
     let end = recording.end.as_nanos();
     assert_eq!(replies["first"]["violation"]["at"], json!(end));
     assert!(replies["first"]["to"].as_f64().unwrap() > end as f64);
@@ -254,6 +260,7 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
         json!([]),
         "the crash is in a hidden column"
     );
+
     let of_others =
         |datagram: &&Datagram| ![datagram.from, datagram.to].contains(&Party::Node(crashed));
     let others = recording
@@ -262,6 +269,7 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
         .filter(of_others)
         .count();
     assert_eq!(replies["without"]["shown"], json!(others));
+
     assert_eq!(replies["none"]["datagrams"], json!(0));
     let all = recording
         .datagrams()
@@ -276,7 +284,7 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
             .contains(&recording.summary(first))
     );
 
-    // Keys and mouse work too.
+    // Keyboard and mouse input work too.
     let spans: Vec<f64> = replies["spans"]
         .as_array()
         .unwrap()
@@ -287,12 +295,14 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
         spans[1] < spans[0] && spans[2] < spans[1] && spans[3] > spans[2],
         "{spans:?}"
     );
+
     assert_eq!(replies["closed"], "");
     assert!(
         replies["next"].as_str().unwrap().contains("datagram"),
         "{}",
         replies["next"]
     );
+
     let killed = format!("n{crashed} is killed");
     for seen in ["tip", "clicked"] {
         assert!(
@@ -338,8 +348,9 @@ fn scene() -> Scene {
     let mut world = World::new(config, Registers::default);
     let crashed = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
-    // Let the datagrams in flight arrive before the period in view begins.
+    // Drain the datagrams in flight before the visible period starts.
     world.run_for(MS);
+
     let from = world.now().as_nanos();
     world.network_mut().set_config(NetworkConfig {
         loss: 0.33,
@@ -351,28 +362,33 @@ fn scene() -> Scene {
         }
     }
     world.run_for(4 * MS);
+
     let killed_at = world.now().as_nanos();
     world.node_mut(crashed).kill();
     let elected = world.run_until(2 * SECOND, |world| world.leader().is_some());
     assert!(elected && world.leader() != Some(crashed));
     world.run_for(20 * MS);
     let to = world.now().as_nanos();
+
     world.network_mut().set_config(NetworkConfig::default());
     for client in [0, 1] {
         let open = 10 - world.client_mut(client).take_completions().len();
         drain(&mut world, client, open);
     }
+
     let recording = world
         .take_recording()
         .expect("the configuration asks for a recording");
-    // The page draws a lost datagram with an estimated length, so one lost earlier could reach into
-    // the view. This test does not know the estimate, so no datagram may be lost earlier.
+
+    // The page estimates the length of a lost datagram's arrow, so an earlier loss could reach into
+    // the view. We can't predict that estimate, so make sure nothing was lost earlier.
     let is_early = |datagram: &Datagram| datagram.sent < Instant::from_nanos(from);
     assert!(
         recording
             .datagrams()
             .all(|datagram| !is_early(datagram) || matches!(datagram.fate, Fate::Delivered(_)))
     );
+
     Scene {
         recording,
         crashed,
@@ -384,7 +400,7 @@ fn scene() -> Scene {
 
 const WINDOW: [u32; 2] = [1400, 900];
 
-/// Time after which a browser that has not finished is killed.
+/// A browser that runs longer than this is killed.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Browser {
@@ -392,12 +408,12 @@ struct Browser {
 }
 
 impl Browser {
-    /// Returns a browser that has opened an empty page, or the reason why there is none.
+    /// Finds a browser that can open an empty page, or explains why there is none.
     fn find() -> Result<Self, String> {
         let browser = Self {
             program: prerequisites::chromium()?,
         };
-        // On some machines the browser cannot start, for lack of a sandbox or of shared memory.
+        // Some machines lack the sandbox or shared memory that the browser needs to start.
         let empty = browser.file("empty", "<p>nothing</p>");
         match browser
             .try_run(&empty, "", "--dump-dom")
@@ -411,14 +427,13 @@ impl Browser {
         }
     }
 
-    /// Writes a page to a new file.
     fn file(&self, name: &str, page: &str) -> PathBuf {
         let file = scratch(name).with_extension("html");
         fs::write(&file, page).unwrap();
         file
     }
 
-    /// Opens a page and returns what it reports to have drawn.
+    /// Opens a page and returns its report of what it drew.
     fn drawn(&self, file: &Path, fragment: &str) -> Value {
         element(
             &self.dump(file, fragment),
@@ -489,6 +504,7 @@ impl Browser {
             .stderr(Stdio::null())
             .spawn()
             .map_err(|error| error.to_string())?;
+
         let mut stdout = child.stdout.take().unwrap();
         let (done, output) = mpsc::channel();
         std::thread::spawn(move || {
@@ -497,13 +513,15 @@ impl Browser {
             // The receiver is gone if the browser took too long.
             _ = done.send(read);
         });
+
         let output = output.recv_timeout(TIMEOUT);
         if output.is_err() {
             child.kill().unwrap();
         }
         let status = child.wait().unwrap();
-        // A remaining process of the browser may still write there, so this may fail.
+        // This can fail if a leftover browser process is still writing there.
         _ = fs::remove_dir_all(&profile);
+
         let output =
             output.map_err(|_| format!("the browser did not finish within {TIMEOUT:?}"))?;
         if status.success() {
@@ -514,7 +532,7 @@ impl Browser {
     }
 }
 
-/// Returns a new path that only this test uses.
+/// Returns a unique temporary path.
 fn scratch(name: &str) -> PathBuf {
     use std::sync::atomic::{AtomicUsize, Ordering};
     static NEXT: AtomicUsize = AtomicUsize::new(0);

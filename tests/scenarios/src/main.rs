@@ -1,5 +1,6 @@
-//! Tests of whole simulated clusters. They are one program, because each test program links the
-//! whole simulator.
+//! Tests of whole simulated clusters.
+//!
+//! They share one binary because every test binary has to link the entire simulator.
 
 mod check;
 mod common;
@@ -7,7 +8,7 @@ mod common;
 mod diagram;
 #[expect(
     clippy::disallowed_methods,
-    reason = "mutants run on all processors, and record their seeds in a file"
+    reason = "mutants run on all CPUs and record their seeds in a file"
 )]
 mod mutants;
 mod mutated_packets;

@@ -1,9 +1,11 @@
-//! Checks that the first runs of a fixed swarm find every deliberate mistake, and are clean without
-//! it.
+//! Checks that a fixed swarm finds every mutant within its first runs, which pass without it.
 //!
-//! The search for each mistake begins with the seed that is recorded for it.
-//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p scenarios every_mutation_is_found -- --ignored`
-//! searches without these seeds, and records new ones.
+//! The search for each mutant starts with its recorded seed. To ignore those seeds and record new
+//! ones, run:
+//!
+//! ```text
+//! HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p scenarios every_mutation_is_found -- --ignored
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +20,7 @@ use simulator::swarm::{Case, Report, Verdict};
 /// Seed of the swarm.
 const SWARM: u64 = 1;
 
-/// Number of runs within which each mistake must be found.
+/// Each mutant must be found within this many runs.
 const RUNS_MAX: u64 = 1_000;
 
 #[test]
@@ -29,9 +31,11 @@ fn every_mutation_is_found() {
     let search = || {
         let mut seeds = Vec::new();
         while let Some(&mutation) = Mutation::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let first = registers()
-                .recorded_seed(mutation.name())
-                .filter(|_| !is_update);
+            let first = if is_update {
+                None
+            } else {
+                registers().recorded_seed(mutation.name())
+            };
             let hunt = hunt(&registers(), mutation, first, SWARM, |runs| runs < RUNS_MAX);
             if let Some(Report { seed, verdict, .. }) = &hunt.found {
                 println!(
@@ -44,6 +48,7 @@ fn every_mutation_is_found() {
         }
         seeds
     };
+
     let seeds: BTreeMap<&str, Option<u64>> = thread::scope(|scope| {
         let count = thread::available_parallelism().map_or(1, usize::from);
         let threads: Vec<_> = (0..count).map(|_| scope.spawn(search)).collect();
@@ -52,6 +57,7 @@ fn every_mutation_is_found() {
             .flat_map(|thread| thread.join().expect("a search does not panic"))
             .collect()
     });
+
     if is_update {
         let lines = seeds
             .iter()
@@ -59,6 +65,7 @@ fn every_mutation_is_found() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../lab/src/swarm/mutants.txt");
         std::fs::write(path, lines.collect::<String>()).expect("the record can be written");
     }
+
     let missed: Vec<_> = seeds
         .iter()
         .filter(|(_, seed)| seed.is_none())
@@ -76,18 +83,22 @@ fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
     let found = hunt(&registers(), mutation, None, SWARM, |runs| runs < RUNS_MAX)
         .found
         .expect("every_mutation_is_found finds this mutation");
+
     mutation::set(Some(mutation));
-    let (case, run) = (Case::of(found.seed), |case: &Case| registers().run(case));
+    let case = Case::of(found.seed);
+    let run = |case: &Case| registers().run(case);
     let shrunk = shrink(&registers(), &case, &found, run, |progress| {
         progress.tried < 500
     });
     assert_eq!(
         shrunk.report,
         run(&shrunk.case),
-        "the replay of the smaller run gives the same report"
+        "replaying the shrunk run gives the same report"
     );
+
     mutation::set(None);
     assert_eq!(shrunk.report.verdict.kind(), found.verdict.kind());
+
     let size = |case: &Case| {
         let options = case.options();
         options.clients.count() * options.workload.operations
@@ -106,7 +117,7 @@ fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
     assert_eq!(
         run(&shrunk.case).verdict,
         Verdict::Clean,
-        "the smaller run is clean without the mutation"
+        "the shrunk run passes without the mutant"
     );
 }
 
@@ -121,7 +132,7 @@ fn a_mutation_is_found_and_the_previous_one_restored() {
     assert_eq!(
         run_mutated(&registers(), found.seed, Mutation::QueueUnbounded),
         found,
-        "equal seeds lead to equal runs"
+        "the same seed gives the same run"
     );
     assert_eq!(swarm::run(found.seed).verdict, Verdict::Clean);
 }
@@ -138,6 +149,7 @@ fn a_good_first_seed_ends_the_search_and_a_stale_one_costs_one_run() {
         |_| false,
     );
     assert_eq!((good.runs, &good.found), (1, &plain.found));
+
     let stale =
         (0..).find(|seed| run_mutated(&registers(), *seed, mutation).verdict == Verdict::Clean);
     let late = hunt(&registers(), mutation, stale, 1, |runs| runs < plain.runs);

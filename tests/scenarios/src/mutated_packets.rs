@@ -1,9 +1,10 @@
-//! Genuine packets of running clusters, changed in a few places and sent again from the address of
-//! their sender. Nothing may panic, whatever a member, a client or a damaged network sends
-//! (docs/internals/protocol/invariants.md#no-panics-on-network-input).
+//! Captures packets in a running cluster, mutates them, and resends them from the original address.
 //!
-//! This reaches node, applier, client, gateway, router and aggregator. [`with_seeds`] says how to
-//! run it for hours.
+//! No input from a member, a client or a faulty network may cause a panic. See
+//! docs/internals/protocol/invariants.md#no-panics-on-network-input.
+//!
+//! This covers the node, applier, client, gateway, router and aggregator. [`with_seeds`] explains
+//! how to run it for hours.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -22,9 +23,9 @@ use simulator::world::{
 };
 use simulator::{Party, Registers, World, WorldConfig};
 
-/// Number of seeds without `FUZZ_SECONDS`.
+/// Number of seeds unless `FUZZ_SECONDS` is set.
 const SEEDS: u64 = 6;
-/// Number of packets that are remembered.
+/// Number of captured packets to keep.
 const SEEN_MAX: usize = 4000;
 
 type Seen = Rc<RefCell<Vec<(Address, Address, Bytes)>>>;
@@ -51,17 +52,17 @@ fn world(rng: &mut SmallRng, seed: u64) -> World {
     if config.node.mode == Mode::HovercraftPlusPlus {
         config.aggregators = 1;
     }
+
     if rng.random_bool(0.3) {
         config.gateway = Some(Default::default());
     } else if rng.random_bool(0.15) {
         config.router = Some(Default::default());
         config.node.mode = Mode::Unreplicated;
-        (
-            config.aggregators,
-            config.plain_clients,
-            config.node.durable,
-        ) = (0, 3, false);
+        config.aggregators = 0;
+        config.plain_clients = 3;
+        config.node.durable = false;
     }
+
     config.client.direct_reads = rng.random_bool(0.3);
     if rng.random_bool(0.5) {
         config.node.digest_key = r2p2::DigestKey::new([7; 16]);
@@ -70,10 +71,11 @@ fn world(rng: &mut SmallRng, seed: u64) -> World {
     World::new(config, Registers::default)
 }
 
-/// Runs one cluster. It may stop or diverge: its members lie. It must not panic.
+/// Runs one cluster. Its members appear to lie, so it may stop or diverge, but it must not panic.
 fn run(seed: u64) {
     let rng = &mut SmallRng::seed_from_u64(seed);
     let mut world = world(rng, seed);
+
     let seen = Seen::default();
     let heard = Rc::clone(&seen);
     world.network_mut().lose_when(move |flight| {
@@ -90,9 +92,10 @@ fn run(seed: u64) {
         }
         false
     });
+
     world.run_for(Duration::from_millis(150));
     for step in 0..600 {
-        // Without these there would be no votes, snapshots or changes of the membership to mutate.
+        // Provoke votes, snapshots and membership changes, so that we can mutate those too.
         let node = rng.random_range(1..=world.hosts());
         match rng.random_range(0..150) {
             0 => _ = world.cluster_mut().request_transfer(None),
@@ -102,6 +105,7 @@ fn run(seed: u64) {
             6 if step > 300 => _ = world.cluster_mut().remove(node),
             _ => {}
         }
+
         if step % 3 == 0 {
             for client in 0..3 {
                 _ = world.client_mut(client).try_submit(
@@ -114,12 +118,13 @@ fn run(seed: u64) {
                 world.client_mut(client).take_completions();
             }
         }
+
         for _ in 0..4 {
             let seen = seen.borrow();
             if seen.is_empty() {
                 break;
             }
-            // The latest packets fit best to the state of the nodes.
+            // Recent packets are the most likely to match the nodes' current state.
             let oldest = if rng.random_bool(0.8) {
                 seen.len().saturating_sub(60)
             } else {
@@ -131,6 +136,7 @@ fn run(seed: u64) {
                 .network_mut()
                 .send_raw(*from, *to, mutate(rng, packet, other));
         }
+
         world.run_for(Duration::from_micros(rng.random_range(10..1500)));
         if world.observer().violation().is_some() || world.running().is_empty() {
             return;

@@ -25,7 +25,7 @@ fn config() -> RecordingConfig {
 #[test]
 fn recording_does_not_change_a_run() {
     for number in sample(0..6, 1) {
-        // A clean phase with a cluster of its own is not recorded.
+        // Leave out the phases that use their own cluster, because they aren't recorded.
         let seed = swarm::seed_of(3, number);
         let without =
             format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
@@ -59,6 +59,7 @@ fn recording_does_not_change_a_run() {
                 .count() as u64,
             { report.faults.duplicated }
         );
+
         let kills = recording
             .moments()
             .filter(|moment| matches!(moment.what, EventKind::Killed(_)))
@@ -75,14 +76,15 @@ fn recording_does_not_change_a_run() {
     }
 }
 
-/// Reads a capture back. It must contain every datagram as it was sent and at the time when it was
-/// sent, and each multicast only once.
+/// A capture must contain every datagram with its original bytes and send time, and each multicast
+/// only once.
 #[test]
 fn a_capture_contains_exactly_the_datagrams_sent() {
     let case = Case::of(swarm::seed_of(3, 1));
     let (_, recording) = registers().run_options(&case, &case.options(), Some(config()));
     let recording = recording.expect("a recording was requested");
     let file = pcap(&recording);
+
     let (header, mut rest) = file.split_at(24);
     assert_eq!(
         header,
@@ -94,6 +96,7 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
         ]
         .concat()
     );
+
     let word = |bytes: &[u8], at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
     let mut captured: BTreeMap<(u64, Address, Vec<u8>), u64> = BTreeMap::new();
     let mut groups = 0;
@@ -109,15 +112,19 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
             "packets are in the order of sending"
         );
         last = time;
+
         let packet = &rest[16..16 + len];
         let source = Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]);
         let source = Address::new(source, u16::from_be_bytes([packet[20], packet[21]]));
-        groups += u64::from(packet[16..20] == GROUP.octets());
+        if packet[16..20] == GROUP.octets() {
+            groups += 1;
+        }
         *captured
             .entry((time, source, packet[28..].to_vec()))
             .or_default() += 1;
         rest = &rest[16 + len..];
     }
+
     let sent: BTreeSet<(u64, Address, Vec<u8>)> = recording
         .datagrams()
         .map(|datagram| {
@@ -130,6 +137,7 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
         .collect();
     assert_eq!(captured.keys().cloned().collect::<BTreeSet<_>>(), sent);
     assert!(groups > 100, "{groups}");
+
     let unicasts = recording.datagrams().filter(|datagram| {
         datagram.copy_of.is_none() && (datagram.via == Via::Unicast || datagram.corrupted)
     });

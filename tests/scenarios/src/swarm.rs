@@ -1,4 +1,4 @@
-//! Short swarms, and the seeds of runs that failed in the past.
+//! Short swarms, and the seeds of runs that once failed.
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
@@ -49,6 +49,7 @@ fn every_situation_has_a_counter() {
 fn a_logged_error_fails_the_run_at_once() {
     let case = Case::of(seed_of(1, 1));
     let report = Simulation::from(swarm::check_of(Complaining::default)).run(&case);
+
     let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else {
         panic!("{}", report.verdict)
     };
@@ -82,7 +83,7 @@ fn every_feature_changes_some_run() {
     let simulation = registers();
     for name in simulation.features() {
         let smaller = (0..10_000).find_map(|seed| simulation.without(&Case::of(seed), name));
-        let smaller = smaller.unwrap_or_else(|| panic!("no seed draws the feature {name}"));
+        let smaller = smaller.unwrap_or_else(|| panic!("no seed generates the feature {name}"));
         assert!(
             simulation.without(&smaller, name).is_none(),
             "{name}: leaving it out twice makes no difference"
@@ -90,8 +91,8 @@ fn every_feature_changes_some_run() {
     }
 }
 
-/// After a skip, the applier was to install an older snapshot. The node removed that snapshot
-/// before the slow applier had opened it.
+/// After a skip, the applier had to install an older snapshot, but the node removed it before the
+/// slow applier had opened it.
 #[test]
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without \
@@ -103,179 +104,180 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     );
 }
 
-/// Seeds of runs that failed with all that the swarm draws today. The comments name the cause.
+/// Seeds that once failed, with all of the swarm's current features. Each comment gives the cause.
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
-        // An archiver continued after a base while the clock stood still, and estimated too early
-        // times.
+        // An archiver resumed after a base while the clock stood still, and estimated times that
+        // were too early.
         993_813_404_404,
-        // False alarm: the nodes kept only three entries, and the check took the limit that was
-        // drawn.
+        // False alarm: the nodes retained only three entries, but the check used the generated
+        // limit.
         18_442_244_554_849_583_332,
-        // Room was reserved for a snapshot that was not due, so a leader was full for one tick and
+        // Space was reserved for a snapshot that wasn't due, so a leader was full for one tick and
         // handed over.
         18_442_241_686_526_556_050,
-        // An attacker delivered a lost datagram of `cluster add` after `cluster remove`.
+        // An attacker delivered a lost `cluster add` datagram after `cluster remove`.
         827_049_816_727,
-        // False alarm: during the faults, a backup reached only a node that waited for its cluster.
+        // False alarm: during the faults, a backup reached only a node that was waiting for its
+        // cluster.
         828_339_447_968,
-        // Two leaders without tables handed over to each other, and never to the voter with the
-        // needed entries.
+        // Two leaders without tables handed over to each other, and never to the voter that had the
+        // entries.
         18_442_245_767_498_707_871,
-        // An ignored acknowledgement of a new process left its boot id unstored until the next
-        // tick.
+        // When a new process's acknowledgement was ignored, its boot id wasn't stored until the
+        // next tick.
         352_452_260_824,
-        // False alarm: another program made more room than the disk had, and the journal grew into
-        // it.
+        // False alarm: another application freed more space than the disk had, and the WAL grew
+        // into it.
         572_663_855_715,
-        // False alarm: a joining node died after it had stored its first membership, and the check
-        // missed that one.
+        // False alarm: a joining node died after storing its first membership, which the check
+        // missed.
         18_442_245_240_880_577_514,
-        // During a slow sync, each measurement offered the room again that waiting batches needed.
+        // During a slow sync, each measurement counted the space that pending batches needed as
+        // free again.
         18_442_248_121_587_325_668,
-        // With durability `os`, a start overwrote the marker that had the only copy of a damaged
+        // With `os` durability, a start overwrote the marker that held the only copy of a damaged
         // vote.
         1_027_178_794_060,
         // A follower that heard no leader asked for a read index, and was chosen to reply.
         18_442_243_305_978_042_314,
-        // Two voters had moved, and the short terms of a leaving third one put off their search.
+        // Two voters had moved, and the short terms of a third, leaving one kept postponing their
+        // search.
         833_469_180_269,
-        // False alarm: the bound of the latency on a full link left out the distance and the
-        // pacing.
+        // False alarm: the latency bound on a full link ignored distance and pacing.
         678_565_911_709,
-        // After a rollback the disk reported no size, and the journal's mapped pages took more than
-        // its room.
+        // After a rollback, the disk reported no size, and the WAL's mapped pages exceeded its
+        // space.
         18_442_257_813_329_968_465,
-        // False alarm: a power loss brought back a deleted file, whose room another program had
-        // taken.
+        // False alarm: a power loss restored a deleted file whose space another application had
+        // used.
         556_601_827_523,
-        // False alarm: the only node that knew of a committed removal died before the check had
-        // looked.
+        // False alarm: the only node that knew of a committed removal died before the check saw it.
         18_442_241_952_661_535_352,
-        // A leader just below its reserve took no snapshot for the follower that it needed for a
+        // A leader just below its reserve took no snapshot for a follower that it needed for a
         // majority.
         18_442_242_628_759_008_302,
         // False alarm: a paused router forwarded a copy after the deadline, and the checker counted
         // it as new.
         18_442_242_943_104_552_990,
-        // False alarm: the audit during a sync expected a hash that earlier damage had destroyed.
+        // False alarm: an audit during a sync expected a hash that earlier damage had destroyed.
         18_442_244_997_634_258_703,
         // A client asked a distant node for the members again as soon as its useless answer
         // arrived.
         872_272_703_970,
-        // Followers looked silent behind a queue, and the leader filled its link with bodies that
-        // they had.
+        // Followers behind a queue looked silent, so the leader filled its link with bodies that
+        // they already had.
         404_680_477_364,
-        // The torn batch of the next process completed a torn batch that a start had dropped.
+        // A process's torn batch completed an earlier torn batch that had been dropped at startup.
         18_442_242_866_964_857_929,
-        // Each report of a growing gap brought the whole gap again.
+        // Each report of a growing gap caused the whole gap to be resent.
         665_511_959_508,
-        // False alarm: the followers first met the aggregator while the traffic was measured.
+        // False alarm: the followers first contacted the aggregator while traffic was being
+        // measured.
         573_290_708_896,
-        // A deaf leader replied from its cache, and never heard the client pull the long reply.
+        // A deaf leader replied from its cache, and never heard the client pull the large reply.
         771_861_958_785,
-        // The members no longer kept their logs for a follower, so each snapshot was too old for
-        // it.
+        // The members stopped retaining their logs for a follower, so every snapshot was too old
+        // for it.
         18_442_243_847_600_149_356,
-        // A recovered cluster ordered a waiting request of a lost session, and gave its id to a new
-        // one.
+        // A recovered cluster ordered a pending request from a lost session, and gave its id to a
+        // new one.
         480_153_066_552,
-        // A client took the wait behind its own long request for a queue, and used a third of the
-        // link.
+        // A client mistook the wait behind its own large request for a queue, and used a third of
+        // the link.
         77_977_845_234,
         // False alarm: a duplicate FEEDBACK item made the checker count a gateway's credit from a
         // later copy.
         18_442_245_230_278_297_662,
-        // Each panic of the service began another snapshot, while the earlier ones were still being
+        // Each service panic started another snapshot while the earlier ones were still being
         // written.
         578_460_175_607,
-        // A new node caught up so fast that its journal took the room of its first snapshot.
+        // A new node caught up so fast that its WAL used the space needed for its first snapshot.
         1_048_004_969_690_u64,
-        // A follower dropped an early repair, and waited for a timeout that such waits kept long.
+        // A follower dropped an early repair, and waited for a timeout that such waits kept
+        // inflated.
         395_920_622_154,
-        // A node without tables that had gone back began to install a snapshot of the next format.
+        // A rolled-back node without tables started to install a snapshot in the next format.
         18_442_242_228_540_639_082,
-        // A follower behind a long queue of its link still gave a third of the replies.
+        // A follower behind a long queue on its link still sent a third of the replies.
         18_442_243_191_042_312_668,
-        // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.
+        // Stale requests for WAL entries crowded out a new one, so nothing was read.
         473_946_404_372,
-        // A node that was paused said that no member has tables, although it had asked no member.
+        // A paused node reported that no member had tables, without having asked any.
         18_442_245_052_233_873_597,
         // False alarm: a repair dropped an entry that a later leader had committed without this
         // node.
         579_186_870_790,
-        // The journal dropped entries that a node had not executed, and the `raft` crate read them.
+        // The WAL dropped entries that a node hadn't executed, and the `raft` crate tried to read
+        // them.
         1_095_977_882_811,
         18_442_243_402_516_990_013,
         788_077_550_523,
-        // A leader wanted a snapshot at an uncommitted entry, and so took none for the follower
-        // that it needed.
+        // A leader wanted a snapshot at an uncommitted entry, and so took none for a follower that
+        // it needed.
         18_442_246_434_804_761_336,
-        // A node waited for its whole reserve before it received the snapshot that would free its
-        // journal.
+        // A node waited for its whole reserve before receiving the snapshot that would have freed
+        // its WAL.
         259_587_213_208,
         18_442_241_871_779_699_092,
-        // The snapshot that a slow applier had yet to open kept all newer ones.
+        // A snapshot that a slow applier hadn't opened yet kept all newer ones from being removed.
         913_273_816_931,
-        // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the
-        // network.
+        // A short queue dropped the copies for the last nodes, for 140 rounds at network speed.
         18_442_241_891_763_496_828,
-        // A node could not read an entry from before its checkpoint, and offered no snapshot for a
+        // A node couldn't read an entry from before its checkpoint, and offered no snapshot for a
         // repair.
         18_442_241_964_413_584_873,
-        // False alarm: a start kept the entries before the first version of the service in memory.
+        // False alarm: a start kept the entries before the service's first version in memory.
         384_927_467_049,
-        // A client with room for four questions skipped the same nodes in every round of its
-        // search.
+        // A client limited to four queries skipped the same nodes in every round of its search.
         705_352_948_293,
-        // A backup from a halted leader lacked the writes that a follower had answered after the
-        // skip.
+        // A backup from a halted leader missed writes that a follower had answered after the skip.
         44_079_103_669,
-        // An acknowledgement of a gap also carried the disk's size, and the leader rejected it as
+        // An acknowledgement that reported a gap also carried the disk size, and was rejected as
         // malformed.
         653_574_421_349,
-        // False alarms: nodes without disks had the limits of a small disk, and could not skip an
-        // entry.
+        // False alarms: in-memory nodes had the limits of a small disk, and couldn't skip an entry.
         1_026_056_375_982,
         377_803_581_943,
-        // A client took the unicast copies of its own large requests for a queue, and used half of
-        // its link.
+        // A client mistook the unicast copies of its own large requests for a queue, and used half
+        // of its link.
         1_040_287_813_045,
-        // False alarm: after several jumps of the clocks, a router refused FEEDBACK and ran out of
-        // credits.
+        // False alarm: after several clock jumps, a router refused FEEDBACK and ran out of credits.
         831_333_411_850,
-        // False alarm: a router knew the worker only by a late registration of its predecessor.
+        // False alarm: a router knew a worker only from its predecessor's late registration.
         835_422_442_998,
-        // False alarm: a removed node had stopped, and counted no ignored message.
+        // False alarm: a removed node had stopped, so it counted no ignored message.
         500_166_193_830,
-        // False alarm: a power loss with `os` had torn a snapshot, and the node knew that.
+        // False alarm: a power loss with `os` durability tore a snapshot, which the node had
+        // noticed.
         571_039_568_210,
-        // False alarms: a request for votes waited for the disk until its term had had a leader.
+        // False alarms: a vote request waited for the disk until its term had already had a leader.
         1_015_107_116_343,
         18_442_245_939_623_676_868,
         18_442_261_332_786_465_732,
         // False alarm: the simulator never ran the job that removes a damaged segment.
         18_442_244_672_476_112_753,
-        // A stale store sent an acknowledgement that was due before its refusal.
+        // A stale store sent an acknowledgement that was already due when it was refused.
         434_577_082_467,
-        // False alarm: a log of three entries had lost the entry whose reply the dead leader owed.
+        // False alarm: a three-entry log had dropped the entry whose reply the dead leader owed.
         1_010_734_573_825,
-        // False alarm: the first Append to a follower that catches up was lost.
+        // False alarm: the first Append to a lagging follower was lost.
         18_442_247_536_596_867_271,
-        // Nodes answered copies whose clients had given up, and so ordered nothing for 2 s.
+        // Nodes answered copies whose clients had timed out, and so ordered nothing for 2 s.
         602_853_889_633,
-        // A follower in step got the entries from the leader's journal one read for each timeout.
+        // A follower in step got entries from the leader's WAL at a rate of one read per timeout.
         193_870_509_926,
-        // False alarm: 126 messages overtook a reply, and a packet protector's window had only 64
+        // False alarm: 126 messages overtook a reply, and a packet protector's window holds only 64
         // packets.
         249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,
-        // False alarm: a power loss with `os` kept the removal of a segment, and lost the
+        // False alarm: a power loss with `os` durability kept a segment's removal, but lost the
         // compaction.
         491_757_590_556,
-        // False alarm: a node in repair denied an entry that it had just dropped as outdated.
+        // False alarm: a node under repair denied having an entry that it had just dropped as
+        // stale.
         18_442_243_912_744_855_613,
         783_128_545_083,
         // False alarm: only the first operation of a sealed bundle counted as sent from behind a
@@ -284,31 +286,31 @@ fn recent_seeds_are_clean() {
         // False alarm: a deaf leader behind a gateway with one credit answered slowly, but
         // steadily.
         453_074_462_244,
-        // A power loss with `os` left batches of the next segment in the spare file.
+        // A power loss with `os` durability left batches from the next segment in the spare file.
         18_442_242_177_836_884_078,
-        // A process that had stored nothing yet was accepted, while the disk named its predecessor.
+        // A process was accepted before it had stored anything, while its disk still named its
+        // predecessor.
         619_742_411_449,
         18_442_251_083_631_051_629,
-        // After an outage, the pieces of a body waited out their backoff one by one.
+        // After an outage, the pieces of a body waited out their backoffs one after another.
         740_545_695_852,
-        // A full pass found work: a follower had just got in step, a queue had grown, a question
+        // A full pass found work: a follower had just got in step, a queue had grown, or a query
         // was due.
         4_947_507_906,
         864_732_922_641,
         317_051_886_858,
-        // The aggregator told all nodes of each late acknowledgement.
+        // The aggregator notified all nodes of every late acknowledgement.
         426_848_803_214,
-        // The steady-state check began before a node with a wrong clock had announced itself to a
+        // The steady-state check started before a node with a wrong clock had announced itself to a
         // new gateway.
         1_092_001_589_787,
-        // A node deleted its damaged tables for those of the only other node that had some, which
-        // then died.
+        // A node deleted its damaged tables to fetch the only other copy, whose node then died.
         890_606_916_409,
-        // A bookmark hid from a start that damage had taken a hash.
+        // At startup, a bookmark hid the fact that damage had destroyed a hash.
         990_816_523_038,
-        // A refused command left a read of the journal for the next tick.
+        // A refused command postponed a WAL read until the next tick.
         18_442_249_121_532_116_780,
-        // Short batches filled a disk before their bytes were worth a snapshot.
+        // Small batches filled a disk before they added up to enough bytes for a snapshot.
         18_442_245_990_363_760_485,
         // A damaged snapshot was removed before a slow applier had opened it.
         18_442_254_659_316_758_911,
@@ -325,22 +327,21 @@ fn recent_seeds_are_clean() {
     }
 }
 
-/// Seeds of runs that failed when the swarm drew fewer options than today. The comments name the
-/// bug. Bugs that could be reduced to a schedule also have a test of their own.
+/// Seeds that failed when the swarm had fewer features. Each comment gives the cause, and bugs that
+/// could be reduced to a schedule also have their own test.
 #[test]
 #[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
-    // These runs are older than the features that they leave out, which would change their
-    // schedules.
+    // These runs predate the following features, which would change their schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
     let older = KEPT
         .iter()
         .map(|seed| format!("--seed {seed} --without bundles,{later}"));
-    for case in older.chain(
-        KEPT_WITH_BUNDLES
-            .iter()
-            .map(|seed| format!("--seed {seed} --without {later}")),
-    ) {
+    let newer = KEPT_WITH_BUNDLES
+        .iter()
+        .map(|seed| format!("--seed {seed} --without {later}"));
+
+    for case in older.chain(newer) {
         let report = registers().run(&registers().parse(&case).unwrap());
         assert_eq!(
             report.verdict,
@@ -351,192 +352,195 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT_WITH_BUNDLES: &[u64] = &[
-    // Each node classified the operations of a bundle, and only the new program knew a read among
+    // Every node classified a bundle's operations, and only the new build recognized a read among
     // them.
     18442242499471217595,
-    // A check expected a backup to have the first part of a bundle in which the service had
+    // A check expected a backup to include the first part of a bundle on which the service had
     // panicked.
     18442241943621275977,
-    // A check expected a session of 25 ms to outlast direct reads to three dead nodes in turn.
+    // A check expected a 25 ms session to survive direct reads to three dead nodes in turn.
     875041335023,
-    // A check took the next incarnation of a witness, which has an empty disk, for a witness.
+    // A check counted a witness's next incarnation as a witness, although its disk is empty.
     766205884277,
     398488350659,
     18442242901801721075,
-    // The steady-state check began before the lost messages of the last write had arrived, and paid
-    // for their repair.
+    // The steady-state check started before the last write's lost messages had arrived, and counted
+    // their repair.
     18442244645559382752,
 ];
 
 const KEPT: &[u64] = &[
-    // A node answered a skipped request behind a NAT, and a check had not told its copy the port.
+    // A node answered a skipped request from behind a NAT, and a check hadn't given its copy the
+    // port.
     18442251034987038639,
-    // A release left out a node, and a check waited for the next incarnation of that node.
+    // A release left out a node, and a check waited for that node's next incarnation.
     132687130523,
-    // The budget of the steady-state check had no price for new state hashes, for ForwardIds, and
-    // for a client's probe.
+    // The steady-state check's budget didn't allow for new state hashes, ForwardIds, or a client's
+    // probe.
     18442242661490377430,
-    // Clients with direct reads starved at the busy leader, while other clients used the followers.
+    // Clients with direct reads starved at the busy leader while other clients used the followers.
     679914930718,
-    // A check took a client for alone, although its requests waited behind the keep-alives of
-    // others.
+    // A check assumed that a client was alone, although its requests waited behind others'
+    // keep-alives.
     463240987466,
-    // A node that had joined kept the addresses of the leader's report in place of those of a
+    // A node that had joined kept the addresses from the leader's report instead of those in a
     // snapshot.
     876172637170,
-    // A check took the waiting requests of a router, which a busy worker refused, for one exchange.
+    // A check counted a router's pending requests, which a busy worker kept refusing, as one
+    // exchange.
     153438857169,
-    // Only the leader had a long body, and a follower searched all other nodes for each of its
+    // Only the leader had a large body, and a follower searched all other nodes for each of its
     // pieces.
     18442247578526792744,
-    // A leader kept the copy of a request for a session from behind a NAT, and never ordered it.
+    // A leader kept the copy of a session request from behind a NAT, and never ordered it.
     424349876271,
-    // A check limited the entries before the first version of the service, which must stay in
-    // memory.
+    // A check limited the entries before the service's first version, which must stay in memory.
     153916691401,
-    // A check read the settings of a deposed leader, because the command had crashed the real one.
+    // A check read a deposed leader's settings, because the command had crashed the real one.
     836260823570,
-    // A check took the address of a replayed message for that of its author.
+    // A check mistook the source of a replayed message for its author's address.
     512132901435,
     545550709108,
     // A check waited for a timer that the service had cancelled.
     18442248292778773358,
     635007523603,
-    // A follower fetched an earlier long request while a check measured the traffic of the
-    // steady-state check.
+    // A follower fetched an earlier large request while the steady-state check was measuring
+    // traffic.
     688658230936,
     // A witness restarted with an old commit index, forgot a newer member, and accepted its stale
     // store.
     217903098191,
-    // A short queue lost the copies for the last nodes in every round of a long request, without
-    // end.
+    // A short queue lost the copies for the last nodes in every round of a large request, forever.
     18442241840594081407,
-    // A check refused a reply to the address of a valid token, which an attacker can pass on to a
+    // A check rejected a reply to the address in a valid token, which an attacker can pass on to a
     // client.
     18442244137248207899,
-    // A worker behind a router executed two copies of a request, and the client joined both
+    // A worker behind a router executed two copies of a request, and the client mixed the two
     // replies.
     342571446768,
-    // A write of a new client waited as a direct read of the old version, and the new one failed
-    // it.
+    // A new client's write was queued as a direct read by the old version, and failed under the new
+    // one.
     33516522129,
-    // An operator joined the packets of two status reports.
+    // An operator mixed the packets of two status reports.
     8196980753821780235,
-    // The client's copies replaced a long request before a follower told a deaf leader of it.
+    // A client's retransmissions replaced a large request before a follower could tell a deaf
+    // leader about it.
     649375366689,
     // A deaf leader answered each copy of a request itself, and never heard the client pull the
     // reply.
     18442244629227200497,
-    // A follower was as far behind as clients wait, and dropped each body just before its turn.
+    // A follower lagged by as long as clients wait, and dropped each body just before it was
+    // needed.
     674646699929,
-    // A client with a list of the nodes sent every request twice after an overload.
+    // A client with a list of nodes sent every request twice after an overload.
     7002765,
-    // Each late reply of a distant replier counted as the loss of a long request.
+    // Each late reply from a distant replier counted as the loss of a large request.
     530975436,
-    // A voter had moved before it knew its cluster, and so believed none of the new members.
+    // A voter had moved before it knew its cluster id, and so trusted none of the new members.
     591882783917,
-    // While its window grew, a distant client sent old operations, gave them up, and slowed down.
+    // While its window grew, a distant client sent old operations, abandoned them, and slowed down.
     852632808480,
     640500862951,
-    // A client took a distant replier for a queue, long after the last real one.
+    // A client mistook a distant replier for a queue, long after the last real one.
     98134040459,
-    // A client replaced its session, whose keep-alives had taken effect.
+    // A client replaced its session although its keep-alives had taken effect.
     1003819,
-    // Followers gave bodies up, and then fetched one in each round trip.
+    // Followers timed out on bodies, and then fetched only one per round trip.
     5003059,
-    // A snapshot that waited for a slow service counted as all the entries that it covers.
+    // A snapshot that was waiting for a slow service counted as all the entries that it covers.
     520801177198,
-    // The reply to a first copy counted for the latest one, so all waiting operations were
-    // repeated.
+    // The reply to a first copy was attributed to the latest one, so all pending operations were
+    // retransmitted.
     572034493130,
     // The replica with workers got a pull before it had sent the reply.
     1051094737852,
-    // Copies of long requests kept a link full, and keep-alives were lost in its queue.
+    // Retransmissions of large requests kept a link full, and keep-alives were lost in its queue.
     150408825771,
     18442244468547711493,
-    // A lone client with long requests was slow for seconds after an overload.
+    // A single client with large requests stayed slow for seconds after an overload.
     614451720907,
-    // A leader with a queue in its socket fetched requests known by ForwardIds, and took itself for
-    // deaf.
+    // A leader with a queue in its socket fetched requests known from ForwardIds, and concluded
+    // that it was deaf.
     870301732297,
-    // Long requests expired in the leader's queue, behind short ones that had passed them.
+    // Large requests expired in the leader's queue, behind small ones that had overtaken them.
     259356065842,
-    // A client dropped its session, whose keep-alives waited in a full link.
+    // A client dropped its session while its keep-alives were queued on a full link.
     863637619118,
-    // Copies of waiting operations filled the leader's socket, and keep-alives expired behind them.
+    // Retransmissions of pending operations filled the leader's socket, and keep-alives expired
+    // behind them.
     18442244396386711514,
-    // With a deaf leader, no follower answered a long request again.
+    // With a deaf leader, no follower answered a large request again.
     889577611888,
-    // The operator waited to take a node back to the old program, which a group with a dead member
-    // cannot afford. So it never replaced that member.
+    // The operator waited to roll a node back, which a group with a dead member can't afford, and
+    // so never replaced that member.
     636942137856,
-    // Two entries opened a session for one client behind a NAT. The first one took the PeerHello of
-    // the second out of the unordered set.
+    // Two entries opened a session for one client behind a NAT. The first removed the second's
+    // ClientHello from the unordered set.
     18442245983965799278,
-    // The leader took such a copy out of its set, and left it in its queue.
+    // The leader removed such a copy from its set, but left it in its queue.
     18442261181768973794,
-    // Nodes that got the new program after the faults did not ask the name server.
+    // Nodes that got the new build after the faults didn't query the name server.
     18442244228555846998,
     // Late votes for a leader elected a second process with its identity in the same term.
     18442243751765312595,
-    // A late copy of an Append caused the fetch of a body that had already left the log. A new
-    // leader then ordered that request again.
+    // A late copy of an Append triggered a fetch for a body that had already left the log, so a new
+    // leader ordered that request again.
     11087354963147021438,
-    // A leader whose term was not on disk yet kept expired requests in its queue.
+    // A leader whose term wasn't on disk yet kept expired requests in its queue.
     8157678674570731661,
     6238072747940578789,
     10451216379200822465,
     13802505617680978881,
-    // A follower behind the start of the leader's log counted as one that could catch up from the
-    // log.
+    // A follower that was behind the start of the leader's log was thought able to catch up from
+    // it.
     16028540878717345921,
     // Some operations were never answered.
     6084615746693132202,
-    // Bodies that came inside an Append stayed in the unordered set.
+    // Bodies that arrived inside an Append stayed in the unordered set.
     4410558688192404036,
     // A follower asked forever for a body that no node had.
     37298458219269883,
-    // A corrupted first-unacknowledged seq fenced off operations that their client still waited
+    // A corrupted first unacknowledged seq fenced operations that their client was still waiting
     // for.
     13396751468150002767,
     4125174528762773866,
-    // Followers whose window was full of entries not known to be committed refused the Appends that
-    // would have told them the commit index.
+    // Followers whose window was full of uncommitted entries refused the Appends that carried the
+    // commit index.
     12307397265540006527,
     // A late pre-vote was counted in a later round.
     2769642170016244320,
     // A learner waited for a snapshot from a node whose disk hung, although other nodes had one.
     2879582776707249853,
-    // An idle node dropped a long direct read for ever, because executed reads still counted.
+    // An idle node kept dropping a large direct read, because reads that had already executed still
+    // counted.
     18442246088389002767,
-    // The imposter named an incarnation that had become valid.
+    // The impostor claimed an incarnation that had since become valid.
     18442243528641336913,
-    // Keep-alives that a deaf leader did not answer held the only credit of a gateway.
+    // Keep-alives that a deaf leader didn't answer held a gateway's only credit.
     874926221200,
     387674790145,
-    // ForwardIds messages of a follower that needed a snapshot moved the leader's log beyond each
+    // ForwardIds from a follower that needed a snapshot advanced the leader's log past every
     // snapshot.
     713782715988,
-    // Each snapshot was too old when the follower asked for it again.
+    // Every snapshot was too old by the time the follower asked for it again.
     533216048786,
     // An entry whose reply the leader had inherited left the log before the leader answered.
     389267515629,
-    // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
-    // one.
+    // Small bodies inside an Append stayed in the unordered set while its first entry was missing a
+    // large one.
     171676150287,
-    // A deaf leader ignored ForwardIds messages about an unanswered request that only its own log
-    // still had.
+    // A deaf leader ignored ForwardIds for an unanswered request that only its own log still had.
     20593402625,
-    // The swarm waited for the uncommitted move of a node that was cut off from the leader for
-    // good.
+    // The swarm waited for the uncommitted move of a node that was permanently cut off from the
+    // leader.
     18442242589703097758,
-    // A leader with a slow disk stayed in office.
+    // A leader with a slow disk never handed over.
     735101292931,
-    // The swarm did not wait until a leader without a quorum had resigned.
+    // The swarm didn't wait for a leader without a quorum to step down.
     18442245892457014038,
     // The steady-state check expected a reply from a replier that needed a snapshot.
     361764953863,
-    // The operator took a node for dead that it had just replaced.
+    // The operator assumed that a node it had just replaced was dead.
     279528992417,
 ];
 

@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 use simulator::check;
 use simulator::check::SimulatedClient;
 
-/// Capacity for about 40 events, so that the invariant is cheap and the feed fits one page.
+/// Holds about 40 events, which keeps the invariant cheap and the feed within one page.
 const FEED_BYTES: u64 = 800;
 
-/// A shop whose events have the type `C`.
+/// A shop that publishes events of type `C`.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "C: Change")]
 struct Shop<C> {
-    /// The item of each sale, by its number from 1.
+    /// Items sold, keyed by sale number starting at 1.
     sales: Table<u64, u8>,
-    /// Number of sales that have succeeded. It is counted outside their transactions.
+    /// Number of successful sales, counted outside their transactions.
     sold: u64,
     changes: Feed<C>,
 }
@@ -92,7 +92,7 @@ impl<C: Change> Shop<C> {
         }
     }
 
-    /// Every fourth item fails after all its changes.
+    /// Sells an item. For every fourth item, the transaction fails after making all its changes.
     fn sell(&mut self, item: u8, context: &mut Context<'_>) {
         let result = context.transaction(self, |shop, context| {
             shop.sales.put(&(shop.sold + 1), &item);
@@ -106,7 +106,9 @@ impl<C: Change> Shop<C> {
                 Ok(())
             }
         });
-        self.sold += u64::from(result.is_ok());
+        if result.is_ok() {
+            self.sold += 1;
+        }
     }
 
     fn has_one_event_for_each_sale(&self) -> bool {
@@ -162,7 +164,7 @@ impl<C: Change> Service for Shop<C> {
     }
 }
 
-/// Generates the requests of a client that both sells and works on the outbox.
+/// Generates requests for a client that both sells items and consumes the feed.
 fn request<C: Change>(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
     match client.last_reply::<Option<Page<C>>>().flatten() {
         Some(Page::Trimmed { oldest } | Page::Diverged { oldest }) if rng.random_ratio(3, 4) => {
@@ -187,7 +189,7 @@ fn an_event_exists_exactly_if_its_write_took_effect() {
         .runs(sample_size(40, 5));
 }
 
-/// The old clients send the default random requests, whose cursors are mostly unknown.
+/// Old clients send the default random requests, so most of their cursors are unknown.
 #[test]
 fn a_feed_survives_an_upgrade_that_adds_a_variant_to_its_events() {
     check(Shop::<Second>::new)

@@ -1,9 +1,9 @@
-//! Tests of `simulator::check`, with which users test their own services.
+//! Tests of `simulator::check`, the API that users call to test their own services.
 
 mod feeds;
 #[expect(
     clippy::disallowed_methods,
-    reason = "the tests read the page of a failed run"
+    reason = "the tests read the page written for a failed run"
 )]
 mod services;
 mod tables;

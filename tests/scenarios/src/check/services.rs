@@ -1,5 +1,6 @@
-//! Tests of a user's service: an order book that is correct, and copies of it with typical
-//! mistakes. A few runs must find each mistake, explain it, and become small.
+//! Checks a correct order book, and variants of it with typical bugs.
+//!
+//! The simulator must find each bug within a few runs, explain it, and shrink the failing run.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,11 +16,10 @@ use simulator::rand::Rng;
 use simulator::shell::Failure;
 use simulator::swarm::Verdict;
 
-/// Number of runs in which each mistake must be found.
+/// Each bug must be found within this many runs.
 const RUNS: u64 = 200;
 
-/// The mistake of a [`Book`]. It is a value, because each type of service compiles the simulator
-/// again.
+/// The bug in a [`Book`]. It's a value because every service type recompiles the simulator.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 enum Mistake {
     #[default]
@@ -35,12 +35,12 @@ enum Mistake {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 struct Book {
     mistake: Mistake,
-    /// Orders that wait for a counterpart, by number.
+    /// Open orders, by number.
     orders: BTreeMap<u64, Order>,
     last: u64,
-    /// Shares that were bought and sold.
+    /// Shares traded, indexed by [`Side`].
     filled: [u64; 2],
-    /// Shares of all orders that were placed and not cancelled.
+    /// Shares ordered and not cancelled, indexed by [`Side`].
     ordered: [u64; 2],
     #[serde(skip)]
     skipped: u64,
@@ -68,7 +68,7 @@ enum Request {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Reply {
-    /// Number of the order, and the numbers and shares of the orders that filled it.
+    /// The new order's number, and the number and shares of each order it traded with.
     Placed {
         order: u64,
         fills: Vec<(u64, u64)>,
@@ -87,24 +87,31 @@ impl Book {
             1
         };
         self.ordered[order.side as usize] += order.shares;
+
         let mut fills = Vec::new();
         for number in self.counterparts(&order) {
-            let other = self.orders.get_mut(&number).expect("counterparts wait");
+            let other = self
+                .orders
+                .get_mut(&number)
+                .expect("counterparts are open orders");
             let shares = order.shares.min(other.shares);
             if shares == 0 {
                 break;
             }
             order.shares -= shares;
-            // The mistake: an order that is exactly filled keeps its shares.
+            // The bug: an order that is filled exactly keeps its shares.
             if self.mistake != Mistake::DoubleFill || other.shares != shares || order.shares > 0 {
                 other.shares -= shares;
             }
             if other.shares == 0 {
                 self.orders.remove(&number);
             }
-            self.filled.iter_mut().for_each(|filled| *filled += shares);
+            for filled in &mut self.filled {
+                *filled += shares;
+            }
             fills.push((number, shares));
         }
+
         if order.shares > 0 {
             self.orders.insert(self.last, order);
         }
@@ -114,7 +121,7 @@ impl Book {
         }
     }
 
-    /// Numbers of the orders that an order can be filled with, the best price first.
+    /// Returns the numbers of the orders that match `order`, best price first.
     fn counterparts(&self, order: &Order) -> Vec<u64> {
         let matches = |other: &Order| match order.side {
             Side::Buy => other.side == Side::Sell && other.price <= order.price,
@@ -125,6 +132,7 @@ impl Book {
             .iter()
             .filter(|(_, other)| matches(other))
             .map(|(number, other)| (*number, other.price));
+
         let mut found: Vec<(u64, u32)> = if self.mistake == Mistake::HashMapInApply {
             waiting.collect::<HashMap<_, _>>().into_iter().collect()
         } else {
@@ -140,7 +148,7 @@ impl Book {
         found.into_iter().map(|(number, _)| number).collect()
     }
 
-    /// Whether as many shares were bought as sold, and each share of an order was filled or waits.
+    /// Whether, on both sides, every ordered share has been traded or is still open.
     fn is_balanced(&self) -> bool {
         [Side::Buy, Side::Sell].into_iter().all(|side| {
             let waiting: u64 = self
@@ -225,10 +233,11 @@ fn book(mistake: Mistake) -> Check<Book, Valuewise> {
     .invariant(|book| book.is_balanced())
 }
 
-/// Returns the failure that the mistake causes, after checking that its run became small.
+/// Returns the failure that `mistake` causes, after checking that its run was shrunk.
 fn failure(mistake: Mistake) -> Failure {
     let failure = book(mistake).find(RUNS).expect("the mistake is found");
     println!("{failure}\n");
+
     let options = failure.shrunk.case.options();
     let size = options.workload.operations * options.clients.count();
     assert!(size <= 40, "{size} operations are left");
@@ -237,6 +246,7 @@ fn failure(mistake: Mistake) -> Failure {
         failure.first.verdict.kind(),
         failure.shrunk.report.verdict.kind()
     );
+
     let page = std::fs::read_to_string(failure.page.as_ref().expect("the page was written"))
         .expect("it can be read");
     assert!(
@@ -246,7 +256,7 @@ fn failure(mistake: Mistake) -> Failure {
     failure
 }
 
-/// Returns the explanation of a difference between two replicas.
+/// Returns the explanation of why two replicas differ.
 fn difference(failure: &Failure) -> &str {
     match &failure.shrunk.report.verdict {
         Verdict::Safety(Violation::NotDeterministic { what }) => what,
@@ -274,7 +284,8 @@ fn requests_are_drawn_if_the_test_draws_none() {
             .map(|failure| failure.to_string()),
         None
     );
-    // The mistake shows only if orders are placed and cancelled.
+
+    // This bug only appears if the generator both places and cancels orders.
     assert!(
         simulator::check(|| Book {
             mistake: Mistake::Panic,
@@ -315,7 +326,8 @@ fn an_order_that_is_filled_twice_is_found() {
         text.contains("services.rs") && text.contains("HOVERCRAFT_REPLAY='--seed "),
         "{text}"
     );
-    // The log has the order that was filled, and the two that filled it.
+
+    // The shrunk log needs only the order and the two that filled it.
     let requests = failure
         .shrunk
         .report
@@ -354,7 +366,7 @@ fn a_panic_is_reported_with_its_request() {
     );
 }
 
-/// State in a `HashMap`, whose snapshots differ between replicas.
+/// Keeps its state in a `HashMap`, so snapshots differ between replicas.
 #[derive(Default, Serialize, Deserialize)]
 struct Votes(HashMap<u8, u64>);
 
@@ -387,7 +399,7 @@ fn a_hash_map_in_the_state_is_found() {
     assert!(difference(&failure).contains("use a BTreeMap"), "{failure}");
 }
 
-/// A model of [`Votes`] that does not count every tenth vote.
+/// A wrong model of [`Votes`] that stops counting at nine.
 enum Lossy {}
 
 impl Model for Lossy {
@@ -405,7 +417,7 @@ impl Model for Lossy {
     }
 }
 
-/// The same service without the mistake.
+/// [`Votes`] without the bug.
 #[derive(Default, Serialize, Deserialize)]
 struct OrderedVotes(BTreeMap<u8, u64>);
 
@@ -434,6 +446,7 @@ impl Service for OrderedVotes {
 fn a_history_that_contradicts_the_model_is_found() {
     let check =
         || simulator::check(OrderedVotes::default).requests(|rng, _| rng.random_range(0..2));
+
     let failure = check()
         .model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some)
         .find(RUNS);
@@ -447,7 +460,7 @@ fn a_history_that_contradicts_the_model_is_found() {
     );
 }
 
-/// A service whose timer panics, an hour after the last request. It counts its requests.
+/// Counts requests, and panics when its timer fires an hour after the last one.
 #[derive(Default, Serialize, Deserialize)]
 struct Alarm(u64);
 
@@ -494,6 +507,7 @@ fn a_panic_in_a_timer_of_an_hour_is_found() {
     let failure = alarm_that_is_never_cleared()
         .find(20)
         .expect("a run fires the timer");
+
     let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
         panic!("{failure}")
     };
@@ -503,7 +517,7 @@ fn a_panic_in_a_timer_of_an_hour_is_found() {
 #[test]
 fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
     let simulation = Simulation::from(alarm_that_is_never_cleared());
-    // `all` includes the leaps in time, so the timer stays pending.
+    // `--without all` also disables time jumps, so the timer never fires.
     let case = simulation
         .parse("--seed 1 --mode hovercraft --without all --faults none")
         .unwrap();

@@ -1,5 +1,6 @@
-//! A user's service with a table, in simulated clusters
-//! (docs/internals/protocol/snapshots.md#tables).
+//! A user's service with a table, in simulated clusters.
+//!
+//! See docs/internals/protocol/snapshots.md#tables.
 
 use std::time::Duration;
 
@@ -11,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use simulator::swarm::{Case, Options, seed_of};
 use simulator::{Simulation, check};
 
-/// Number of accounts at the start. Their migration takes several steps.
+/// Enough accounts that migrating them takes several steps.
 const ACCOUNTS: u16 = 600;
 const RUNS: usize = 8;
 
-/// Adds to an account if there is an amount, and returns the balance.
+/// An account number and an optional deposit. The reply is the balance.
 type Request = (u8, Option<u8>);
 
-/// Implements a version of the service, whose field `accounts` has values of this type.
+/// Implements one version of the service, whose `accounts` table holds `$balance` values.
 macro_rules! bank {
     ($name:ident, $version:literal, $balance:ty, $($more:item),*) => {
         impl Service for $name {
@@ -60,7 +61,7 @@ struct First {
     accounts: Table<u16, u32>,
 }
 
-/// Has a further table, which the first version cannot store.
+/// Adds a table that the first version can't store.
 #[derive(Serialize, Deserialize)]
 struct Extended {
     #[serde(default)]
@@ -102,7 +103,7 @@ fn first() -> First {
     }
 }
 
-/// Checks that runs with disks, checkpoints and an upgrade are clean.
+/// Asserts that runs with disks, checkpoints and an upgrade all pass.
 #[track_caller]
 fn assert_clean(simulation: impl Into<Simulation>) {
     let simulation = simulation.into();
@@ -113,6 +114,7 @@ fn assert_clean(simulation: impl Into<Simulation>) {
     let seeds = (0..)
         .map(|number| seed_of(1, number))
         .filter(|seed| is_wanted(Options::draw(*seed)));
+
     for seed in sample(seeds.take(RUNS), 1) {
         let report = simulation.run(&Case::of(seed));
         assert!(
@@ -123,6 +125,7 @@ fn assert_clean(simulation: impl Into<Simulation>) {
         );
         saved += report.tally["checkpoints_saved"];
     }
+
     if is_full_sweep() {
         assert!(saved > 0);
     }
@@ -148,7 +151,7 @@ fn a_table_migrates_in_steps_while_nodes_crash() {
     assert_clean(check(new).invariant(is_whole).upgrade_from(first));
 }
 
-/// The row of a version: 1 has a balance, and 2 and 3 each have one more field.
+/// A row type. Version 1 has only a balance, and each later version adds a field.
 trait Account: Default + Serialize + serde::de::DeserializeOwned + Send + Sync + 'static {
     const VERSION: u32;
 
@@ -178,8 +181,9 @@ account!(Plain 1: balance);
 account!(Limited 2: balance, #[serde(default = "seven")] limit);
 account!(Rated 3: balance, #[serde(default = "seven")] limit, #[serde(default)] rate);
 
-/// A bank on workers, whose writes fail half-way if their amount is odd. With `COUNTS`, they also
-/// raise a counter.
+/// A parallel bank whose writes fail halfway if the amount is odd.
+///
+/// With `COUNTS`, writes also increment a counter outside the table.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "A: Account")]
 struct Branch<A, const COUNTS: bool = false> {
@@ -198,7 +202,7 @@ fn branches<A: Account, const COUNTS: bool>() -> Parallel<Branch<A, COUNTS>> {
 
 impl<A: Account, const COUNTS: bool> Service for Branch<A, COUNTS> {
     type Request = Request;
-    /// The fields that the version in force has, and the size of the table.
+    /// The row's fields in the active version, and the size of the table.
     type Reply = Result<(Vec<u32>, u64), ()>;
     type Event = ();
     const VERSION: u32 = A::VERSION;
@@ -214,17 +218,20 @@ impl<A: Account, const COUNTS: bool> Service for Branch<A, COUNTS> {
     ) -> Self::Reply {
         context.transaction(self, |branch, context| {
             let mut row = branch.accounts.get(&u16::from(number)).unwrap_or_default();
-            row.fields()
-                .into_iter()
-                .for_each(|field| *field += u32::from(amount.unwrap_or(0)));
+            for field in row.fields() {
+                *field += u32::from(amount.unwrap_or(0));
+            }
             branch.accounts.put(&u16::from(number), &row);
             branch.writes += u64::from(COUNTS);
+
             context
                 .set_timer(number.into(), context.now() + Duration::from_millis(5))
                 .map_err(drop)?;
-            branch
-                .query(request, context)
-                .and_then(|reply| amount.filter(|it| it % 2 == 0).map(|_| reply).ok_or(()))
+            let reply = branch.query(request, context)?;
+            match amount {
+                Some(amount) if amount % 2 == 0 => Ok(reply),
+                _ => Err(()),
+            }
         })
     }
 
@@ -277,6 +284,7 @@ fn rows_get_new_fields_while_workers_undo_writes() {
                 .all(|(_, account)| account.balance % 2 == 0)
         })
     };
+
     assert_clean(
         check(branches::<Limited, false>)
             .invariant(is_even)
@@ -293,6 +301,7 @@ fn a_failed_write_that_has_raised_a_counter_is_reported_with_one_call() {
             .parse("--seed 1 --without all --faults none")
             .unwrap(),
     );
+
     let text = report.verdict.to_string();
     assert!(
         text.contains("a field that is not undone") && text.contains(".writes"),

@@ -5,7 +5,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use simulator::Registers;
 
-/// The methods of [`StateMachine`] that a test can replace. Each default calls `registers`.
+/// The [`StateMachine`] methods that a test can override. The defaults delegate to `registers`.
 pub(crate) trait Hooks: Send + 'static {
     const VERSION: u32 = 1;
 

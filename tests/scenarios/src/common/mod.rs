@@ -1,4 +1,4 @@
-//! Helpers shared by the tests of whole clusters.
+//! Helpers shared by the cluster tests.
 
 mod hooks;
 
@@ -19,8 +19,7 @@ pub(crate) const US: Duration = Duration::from_micros(1);
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// Configuration of a cluster with a tick of 1 ms, so that elections take little of the test's
-/// virtual time.
+/// Returns a configuration with a 1 ms tick, so that elections take little virtual time.
 pub(crate) fn config_of(seed: u64, nodes: u16) -> WorldConfig {
     let mut config = WorldConfig::new(seed, nodes);
     config.node.timing = Timing {
@@ -40,7 +39,7 @@ pub(crate) fn cluster_of(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldCo
     World::new(config, Registers::default)
 }
 
-/// Like [`cluster_of`], with nodes that have disks.
+/// Like [`cluster_of`], but the nodes have disks.
 pub(crate) fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
     cluster_of(seed, nodes, |config| {
         config.node.durable = true;
@@ -59,13 +58,11 @@ pub(crate) fn last(world: &Cluster, id: u16) -> LogIndex {
         .last()
 }
 
-/// Term of a running node.
 #[track_caller]
 pub(crate) fn term_of(world: &Cluster, id: u16) -> Term {
     world.node(id).expect("the node runs").consensus().term()
 }
 
-/// Counters of a running node.
 #[track_caller]
 pub(crate) fn counters(world: &Cluster, id: u16) -> Counters {
     *world.node(id).expect("the node runs").counters()
@@ -91,40 +88,45 @@ pub(crate) fn begin(world: &mut Cluster, client: usize, request: Request) -> Tic
         .submit(class_of(request), request.encode())
 }
 
-/// Runs one operation to its end and returns the value in the reply.
+/// Runs one operation to completion and returns the value in its reply.
 pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 {
     begin(world, client, request);
     value(&drain(world, client, 1)[0])
 }
 
-/// Lets nodes read two requests that a client sends at once in one turn, so that one Append orders
-/// both. Only such an Append has an arm id when nothing else is uncommitted
-/// (docs/internals/protocol/aggregator.md).
+/// Makes nodes read two back-to-back requests in the same turn, so that one Append orders both.
+///
+/// When nothing else is uncommitted, only such an Append carries an arm id. See
+/// docs/internals/protocol/aggregator.md.
 pub(crate) fn read_pairs_at_once(config: &mut WorldConfig) {
     config.network.latency = jitter(0);
-    (config.network.processing, config.read_at_once) = (Duration::from_micros(1), 64);
+    config.network.processing = Duration::from_micros(1);
+    config.read_at_once = 64;
 }
 
-/// Submits `request` together with a write to a register that no test reads, and returns the ticket
-/// of `request`. With [`read_pairs_at_once`], their acknowledgements go through the aggregator.
+/// Submits `request` along with a write to an unused register, and returns the ticket for
+/// `request`.
+///
+/// With [`read_pairs_at_once`], their acknowledgements go through the aggregator.
 pub(crate) fn begin_pair(world: &mut Cluster, client: usize, request: Request) -> Ticket {
     let ticket = begin(world, client, request);
     begin(world, client, Request::Add(u64::MAX, 1));
     ticket
 }
 
-/// Runs the operations of [`begin_pair`] to their end, and returns the value in the reply to
-/// `request`.
+/// Like [`call`], but submits the request with [`begin_pair`].
 pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) -> u64 {
     let ticket = begin_pair(world, client, request);
     let mut values: BTreeMap<Ticket, u64> = drain(world, client, 2)
         .iter()
         .map(|completion| (completion.ticket, value(completion)))
         .collect();
-    values.remove(&ticket).expect("both operations have ended")
+    values
+        .remove(&ticket)
+        .expect("both operations have completed")
 }
 
-/// Runs until `count` operations of a client have ended, and returns their completions.
+/// Runs until `count` of a client's operations have completed, and returns them.
 pub(crate) fn drain(world: &mut Cluster, client: usize, count: usize) -> Vec<Completion> {
     let mut done = Vec::new();
     let all = world.run_until(Duration::from_secs(2000), |world| {
@@ -137,7 +139,11 @@ pub(crate) fn drain(world: &mut Cluster, client: usize, count: usize) -> Vec<Com
         );
         done.len() >= count
     });
-    assert!(all, "{} of {count} operations ended; {world:?}", done.len());
+    assert!(
+        all,
+        "{} of {count} operations completed; {world:?}",
+        done.len()
+    );
     done
 }
 
@@ -148,8 +154,8 @@ pub(crate) fn value(completion: &Completion) -> u64 {
     }
 }
 
-/// Runs until every running node has executed its whole log, and all logs and states are equal.
-/// Returns false if that takes more than 5 s.
+/// Runs until all running nodes have applied the same log and reached the same state. Returns
+/// `false` if that takes more than 5 s.
 pub(crate) fn converged(world: &mut Cluster) -> bool {
     world.run_until(Duration::from_secs(5), |world| {
         let ids = world.running();
@@ -166,7 +172,7 @@ pub(crate) fn converged(world: &mut Cluster) -> bool {
     })
 }
 
-/// Requires that every running node ends with the same log and the same state.
+/// Asserts that the running nodes converge on the same log and state.
 pub(crate) fn converge(world: &mut Cluster) {
     assert!(converged(world), "{world:?}");
 }

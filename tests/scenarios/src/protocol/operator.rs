@@ -1,4 +1,4 @@
-//! Steps of an operator who changes the members, and load meanwhile.
+//! Helpers that change the membership as an operator would, and keep up a load meanwhile.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use r2p2::client::Outcome;
 use simulator::registers::Request::Add;
 use simulator::{Flight, World};
 
-/// A group of `nodes` nodes, and `spares` further hosts.
+/// A group of `nodes` nodes, plus `spares` unused hosts.
 pub(super) fn group(nodes: u16, spares: u16) -> Setup {
     Scenario::cluster(nodes).with(|config| config.spares = spares)
 }
 
-/// Load on a group whose members change: both clients add to register 1.
+/// Load for a group whose membership changes. Both clients add to register 1.
 #[derive(Default)]
 pub(super) struct Load {
     begun: u64,
@@ -24,7 +24,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Starts 20 operations, and leaves time for some of them to complete.
+    /// Starts 20 operations, and runs long enough for some of them to complete.
     pub(super) fn more(&mut self, s: &mut Scenario) {
         for client in 0..2 {
             s.client(client).begin_many(10, Add(1, 1));
@@ -47,7 +47,7 @@ impl Load {
         }
     }
 
-    /// Waits until all operations have been answered. Then every client knows the current group.
+    /// Waits until all operations are answered, so that every client knows the current members.
     pub(super) fn rest(&mut self, s: &mut Scenario) {
         s.until("all operations are answered", |world| {
             (0..2).all(|client| world.client(client).outstanding() == 0)
@@ -55,7 +55,7 @@ impl Load {
         self.take(s);
     }
 
-    /// Checks that all operations were answered and took effect once.
+    /// Asserts that every operation was answered and took effect exactly once.
     pub(super) fn finish(mut self, s: &mut Scenario) {
         self.rest(s);
         assert_eq!(self.ended, self.begun);
@@ -71,13 +71,12 @@ pub(super) fn admit(s: &mut Scenario, id: u16) -> MemberId {
     })
 }
 
-/// Removes a node.
 #[track_caller]
 pub(super) fn remove(s: &mut Scenario, id: u16) {
     s.repeat("the node is removed", |world| removed(world, id));
 }
 
-/// Tries once more to remove a node. Returns `Some` when the removal is complete.
+/// Makes one attempt to remove a node, and returns `Some` once the removal is complete.
 pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandError> {
     let is_member = world
         .nodes()
@@ -98,7 +97,7 @@ pub(super) fn lead(s: &mut Scenario, id: u16) {
     });
 }
 
-/// Waits until no membership change is in progress and all future voters vote.
+/// Waits until no membership change is in progress and all pending promotions are done.
 #[track_caller]
 pub(super) fn settle(s: &mut Scenario) {
     s.until("no membership change is in progress", |world| {
@@ -106,7 +105,7 @@ pub(super) fn settle(s: &mut Scenario) {
     });
 }
 
-/// Same as [`settle`], for a node that was admitted but not started.
+/// Like [`settle`], when node `id` was admitted but not started.
 #[track_caller]
 pub(super) fn settle_except(s: &mut Scenario, id: u16) {
     s.until("the node is a learner", |world| {
@@ -117,7 +116,6 @@ pub(super) fn settle_except(s: &mut Scenario, id: u16) {
     });
 }
 
-/// Starts a node if it is down.
 pub(super) fn start_if_down(world: &mut World, id: u16) {
     if world.node(id).is_none() {
         world.node_mut(id).start();
@@ -134,7 +132,7 @@ pub(super) fn voters(s: &Scenario) -> Vec<u16> {
         .collect()
 }
 
-/// Number of operations of the first client that are in flight.
+/// Number of operations that the first client has in flight.
 pub(super) fn outstanding(s: &Scenario) -> usize {
     let world: &World = s;
     world.client(0).outstanding()

@@ -1,5 +1,6 @@
-//! Attackers without the key of a node, while the network keeps the truth from their victims
-//! (docs/internals/protocol/keys.md, docs/internals/protocol/aggregator.md).
+//! Attackers that have no node's key, while the network keeps real messages from their victims.
+//!
+//! See docs/internals/protocol/keys.md and docs/internals/protocol/aggregator.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,10 +19,10 @@ use simulator::swarm::faults::Forger;
 use simulator::world::{client_address, request_address};
 use simulator::{Party, World};
 
-/// Position of the request id in a packet.
+/// Position of the rid in a packet.
 const RID: std::ops::Range<usize> = 4..6;
 
-/// Returns the packets that a rule matches from now on.
+/// Records the packets that `rule` matches from now on.
 fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
     let packets = Rc::new(RefCell::new(Vec::new()));
     let recorded = Rc::clone(&packets);
@@ -32,24 +33,23 @@ fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
     packets
 }
 
-/// An attacker records all packets to a client, and then answers its requests in place of the
-/// nodes. No operation ends, and no lease becomes longer.
+/// An attacker records all packets to a client, and then uses them to answer its requests. No
+/// operation may complete, and no lease may be extended.
 ///
-/// A seal keeps an attacker from changing a packet. But request ids recur, so a long recording has
-/// a reply with each. This attacker writes the id instead.
+/// A seal prevents modifying a packet, but rids repeat, so a long enough recording has a reply for
+/// each one. This attacker overwrites the rid to get the same effect.
 pub(super) fn recorded_replies(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let expiry = site.between(200 * MS..=400 * MS);
     let has_sessions = site.rng().random_bool(0.5);
-    (config.client.nonce_seed, config.node.timing.tick) = (Some(site.rng().random()), 2 * TICK);
-    (config.plain_clients, config.client.session_expiry) = if has_sessions {
-        (0, Some(expiry))
-    } else {
-        (2, None)
-    };
+    config.client.nonce_seed = Some(site.rng().random());
+    config.node.timing.tick = 2 * TICK;
+    config.plain_clients = if has_sessions { 0 } else { 2 };
+    config.client.session_expiry = if has_sessions { Some(expiry) } else { None };
     let s = &mut site.launch(config, true);
     let client = Party::Client(CALLER);
     println!("an attacker repeats replies; the client has a session: {has_sessions}");
+
     let replies = record(s.watch("*").to(client));
     open(s);
     let operation = |s: &mut Scenario| s.pick(&[Add(1, 1), Get(1)]);
@@ -59,12 +59,14 @@ pub(super) fn recorded_replies(site: &mut Site) {
         s.client(CALLER).value(request);
         s.run_for(pause);
     }
+
     let requests = record(s.lose("request").from(client));
     s.run_for(4 * TICK);
     let lease = World::client(s, CALLER).session_until();
     let request = operation(s);
     s.client(CALLER).begin(request);
     s.run_for(expiry / 3);
+
     let mut rids: Vec<Bytes> = requests
         .take()
         .iter()
@@ -87,35 +89,39 @@ pub(super) fn recorded_replies(site: &mut Site) {
         );
     }
     s.run_for(MS);
+
     assert!(
         !s.clients().has_completions_of(CALLER),
-        "a recorded packet ends an operation"
+        "a recorded packet completed an operation"
     );
     assert!(
         World::client(s, CALLER).session_until() <= lease,
-        "a recorded packet extends a lease"
+        "a recorded packet extended a lease"
     );
 }
 
-/// The [`Forger`] has captured the aggregator of a cluster with keys, and only a minority has the
-/// last entries. No node commits them.
+/// The [`Forger`] has compromised the aggregator of a cluster with keys. No node may commit the
+/// last entries, which only a minority has.
 pub(super) fn captured_aggregator(site: &mut Site) {
     let mut config = site.aggregated_config();
     config.node.digest_key = r2p2::DigestKey::new(site.rng().random());
     let s = &mut site.start_busy(config);
+
     let forger = Forger::default();
     forger.listen(s);
     burst(s, 2);
     tolerates(s, PROMPT);
     s.run_for(TICK);
+
     let followers = s.followers();
     let committed = s.last(s.first_leader());
     let reached = s.rng().random_range(0..followers.len() / 2);
     println!("{reached} followers get the next entries");
-    followers[reached..]
-        .iter()
-        .for_each(|id| _ = s.lose("append").to(*id));
+    for id in &followers[reached..] {
+        s.lose("append").to(*id);
+    }
     burst(s, 2);
+
     let mut rng = stream(s.config().seed, "forgeries", 0);
     for _ in 0..4 {
         let pause = s.between(MS / 10..=MS);
@@ -123,6 +129,7 @@ pub(super) fn captured_aggregator(site: &mut Site) {
         forger.forge(s, true, &mut rng);
     }
     s.run_for(MS);
+
     let commit = s
         .all()
         .into_iter()
@@ -131,6 +138,6 @@ pub(super) fn captured_aggregator(site: &mut Site) {
         .unwrap_or(0);
     assert!(
         commit <= committed,
-        "a node commits entry {commit}, which only a minority has"
+        "a node committed entry {commit}, which only a minority has"
     );
 }

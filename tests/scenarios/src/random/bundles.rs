@@ -1,8 +1,7 @@
-//! Each operation of a bundle has its own deadline, outcome and limit
-//! (docs/internals/protocol/bundles.md).
+//! Each operation in a bundle has its own deadline, outcome and size limit.
 //!
-//! The clients of the other phases never reach a deadline, and their nodes accept more than a
-//! packet.
+//! The swarm doesn't cover this, because its clients never reach a deadline and its nodes accept
+//! more than a packet. See docs/internals/protocol/bundles.md.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,46 +17,47 @@ use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 
-/// Maximum number of operations in a turn.
+/// Maximum number of operations submitted together.
 const BURST_MAX: u64 = 12;
 
-/// A limit of requests that no bundle of the scenario reaches, in bytes.
+/// A request size limit that no bundle in this scenario reaches, in bytes.
 const PACKET: usize = 1_000;
 
-/// Time after which clients give up, if the nodes ignore their bundles.
+/// Client timeout for clusters whose nodes ignore oversized bundles.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first register of the bursts. Each write has one of its own, which so shows its effect.
+/// First register for the bursts. Each write gets its own, so that its effect is visible.
 const FIRST: u64 = 1_000;
 
-/// Writes have different deadlines and are cancelled, while their requests or their replies are
-/// lost. In some clusters a bundle is longer than the nodes accept, although each of its writes
-/// fits.
+/// Writes have different deadlines and some are cancelled, while their requests or replies are
+/// lost. In some clusters, a bundle exceeds the request limit even though each of its writes fits.
 pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
-    // A client that does not know the limit pays two timeouts for each bundle, and those keep
+    // A client that doesn't know the limit pays two timeouts per bundle, and timeouts keep
     // doubling.
     let timeout = if limit < PACKET {
         TIMEOUT
     } else {
         site.between(200 * MS..=400 * MS)
     };
-    // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
-    (config.checks, config.client.timeout) = (true, timeout);
-    (config.client.bundle_max, config.client.direct_reads) =
-        (site.pick(&[2, 4, 32]), site.rng().random());
+
+    // The client checkers detect missed deadlines, and retransmissions of completed operations.
+    config.checks = true;
+    config.client.timeout = timeout;
+    config.client.bundle_max = site.pick(&[2, 4, 32]);
+    config.client.direct_reads = site.rng().random();
     config.node.limits.request_max = limit;
     if limit == PACKET && site.rng().random() {
-        // Only a timer that is later than some deadlines shows whose deadline a bundle has.
+        // Only a retransmission that comes after some of the deadlines reveals which deadline a
+        // bundle uses.
         let client = &mut config.client;
         let late = timeout * 9 / 10;
-        (
-            client.retransmit_initial,
-            client.retransmit_min,
-            client.retransmit_max,
-        ) = (late, late, late);
+        client.retransmit_initial = late;
+        client.retransmit_min = late;
+        client.retransmit_max = late;
     }
+
     let s = &mut site.start(config);
     println!("requests of up to {limit} bytes");
 
@@ -67,7 +67,7 @@ pub(super) fn own_fates(site: &mut Site) {
         for (register, outcome) in outcomes(s, writes) {
             assert!(
                 is_first_effect(&outcome),
-                "the write to {register} ends as {outcome:?}"
+                "the write to {register} completed as {outcome:?}"
             );
         }
     }
@@ -76,8 +76,8 @@ pub(super) fn own_fates(site: &mut Site) {
         return;
     }
 
-    // A caller may have waited for a part of the time, which must not be before the start of its
-    // clock.
+    // Callers may claim to have waited already, which must not reach back before their clock
+    // started.
     s.run_for(timeout / 2);
     let lost = s.pick(&["request", "response"]);
     let outage = s.between(timeout / 8..=timeout * 5 / 4);
@@ -86,13 +86,16 @@ pub(super) fn own_fates(site: &mut Site) {
         .lose(lost)
         .which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
     let writes = submit_turn(s, &mut next, timeout * 2 / 5);
+
     for &ticket in writes.keys() {
         if s.chance(0.15) {
             s.client_mut(LOADER).cancel(ticket);
         }
     }
+
     s.run_for(outage);
     s.stop(&rule);
+
     for (register, outcome) in outcomes(s, writes) {
         let effects = s.client(CALLER).value_within(SECOND, Get(register));
         let is_right = match &outcome {
@@ -102,17 +105,18 @@ pub(super) fn own_fates(site: &mut Site) {
         };
         assert!(
             is_right,
-            "the write to {register} has {effects} effects, and ends as {outcome:?}"
+            "the write to {register} has {effects} effects, and completed as {outcome:?}"
         );
     }
 }
 
-/// Submits some writes in one turn, whose callers have waited for up to `waited_max`. Returns their
-/// registers.
+/// Submits some writes together, whose callers have already waited up to `waited_max`. Returns
+/// their registers.
 fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeMap<Ticket, u64> {
     let registers = *next..*next + s.rng().random_range(2..=BURST_MAX);
     *next = registers.end;
     let mut writes = BTreeMap::new();
+
     for register in registers {
         let waited = if s.chance(0.3) {
             s.between(Duration::ZERO..=waited_max)
@@ -127,14 +131,15 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
             register,
         );
     }
+
     s.client_mut(LOADER).drive();
     writes
 }
 
-/// Waits for the end of these writes, and returns the outcome for each register.
+/// Waits for `writes` to complete, and returns the outcome for each register.
 fn outcomes(s: &mut Scenario, writes: BTreeMap<Ticket, u64>) -> Vec<(u64, Outcome)> {
     let timeout = s.config().client.timeout;
-    s.within(timeout + MS, "a burst has ended", |world| {
+    s.within(timeout + MS, "a burst has completed", |world| {
         world.client(LOADER).outstanding() == 0
     });
     s.client_mut(LOADER)

@@ -1,4 +1,4 @@
-//! The load of random scenarios, and the promises about its replies.
+//! The load for random scenarios, and assertions about its replies.
 
 use std::time::Duration;
 
@@ -11,27 +11,30 @@ use lab::scenario::Rule;
 use simulator::registers::Request::Add;
 use simulator::{Party, World};
 
-/// Time within which an undisturbed cluster answers. An operation needs a few hops of 20 µs and two
-/// syncs of 200 µs. One that waits for a heartbeat needs up to 10 ms.
+/// How quickly an undisturbed cluster answers.
+///
+/// An operation needs a few 20 µs hops and two 200 µs syncs. Waiting for a heartbeat would take up
+/// to 10 ms.
 pub(super) const PROMPT: Duration = Duration::from_millis(3);
-/// Interval between two operations of a load that shows each stall of the leader to its followers.
+/// Interval between operations that is short enough for followers to notice every stall of the
+/// leader.
 pub(super) const BUSY: Duration = Duration::from_micros(2_500);
 /// The client that sends the load.
 pub(super) const LOADER: usize = 0;
 /// The client for single operations.
 pub(super) const CALLER: usize = 1;
 
-/// Submits so many writes of the [`LOADER`] at once.
+/// Submits `count` writes on the [`LOADER`] at once.
 pub(super) fn burst(s: &mut Scenario, count: usize) {
     s.client(LOADER).begin_many(count, Add(1, 1));
 }
 
-/// Runs for `time`, and submits a write of the [`LOADER`] in each interval of `every`.
+/// Runs for `time`, submitting a write on the [`LOADER`] at intervals of `every`.
 pub(super) fn load(s: &mut Scenario, every: Duration, time: Duration) {
     load_until(s, every, time, |_| false);
 }
 
-/// Sends a [`load`] until `is_done`, for `limit` at most. Returns whether it is done.
+/// Runs a [`load`] until `is_done`, or for at most `limit`. Returns whether it finished.
 pub(super) fn load_until(
     s: &mut Scenario,
     every: Duration,
@@ -47,12 +50,13 @@ pub(super) fn load_until(
     is_done(s)
 }
 
-/// Checks that each operation of the [`LOADER`] since the last call is answered within `limit`.
+/// Asserts that each of the [`LOADER`]'s operations since the last call is answered within `limit`.
 #[track_caller]
 pub(super) fn answers_within(s: &mut Scenario, limit: Duration) {
     s.within(limit, "the load is answered", |world| {
         world.client(LOADER).outstanding() == 0
     });
+
     let now = s.now();
     let local = s.local_now(Party::Client(LOADER));
     for (at, completion) in s.client_mut(LOADER).take_completions() {
@@ -63,12 +67,12 @@ pub(super) fn answers_within(s: &mut Scenario, limit: Duration) {
         let is_in_time = matches!(outcome, Outcome::Ok(_)) && took <= limit;
         assert!(
             is_in_time,
-            "an operation ends as {outcome:?} after {took:?}, but may take {limit:?}"
+            "an operation completed as {outcome:?} after {took:?}; the limit is {limit:?}"
         );
     }
 }
 
-/// Checks that the first leader is in office, and that the load is answered within `limit`.
+/// Asserts that the first leader still leads, and that the load is answered within `limit`.
 #[track_caller]
 pub(super) fn tolerates(s: &mut Scenario, limit: Duration) {
     s.assert_elections_at_most(0);
@@ -80,7 +84,7 @@ pub(super) fn tolerates(s: &mut Scenario, limit: Duration) {
     );
 }
 
-/// Returns a rule that counts the replies to operations, without those to admin requests.
+/// Returns a rule that counts replies to operations, but not to admin requests.
 pub(super) fn watch_replies(s: &mut Scenario) -> Rule {
     s.watch("response").which(|flight| {
         let header =
@@ -89,7 +93,6 @@ pub(super) fn watch_replies(s: &mut Scenario) -> Rule {
     })
 }
 
-/// Returns the status of a node, if it runs.
 pub(super) fn status(world: &World, id: u16) -> Option<StatusReport> {
     world
         .node(id)

@@ -1,10 +1,11 @@
-//! Scenarios with random parameters: a small, quiet cluster meets one disturbance.
+//! Scenarios with random parameters, which expose a small, quiet cluster to a single disturbance.
 //!
-//! During the faults of the swarm any election, delay or expired session is exempt. Here the
-//! disturbance is the only cause, so the exact promises of protocol.md apply. Their bounds hold for
-//! all parameters that a scenario draws. `SCENARIO_SEEDS=1000` tries more seeds than usual.
+//! While the swarm injects faults, it has to excuse any election, delay or expired session. Here
+//! the disturbance is the only possible cause, so the exact bounds in docs/internals/protocol.md
+//! apply, for all parameters that a scenario can generate.
 //!
-//! Each scenario prints its seed and its parameters, so the end of the output explains a failure.
+//! Set `SCENARIO_SEEDS=1000` to try more seeds. Each scenario prints its seed and parameters, so
+//! the end of the output explains a failure.
 
 mod attackers;
 mod bundles;
@@ -26,25 +27,25 @@ use site::Site;
 /// Number of seeds for each scenario in a full sweep.
 const SEEDS: u64 = 12;
 
-/// Runs a scenario with each seed. Unless its service has a bug, no node may log an error.
+/// Runs a scenario with each seed. No node may log an error, unless the service is meant to have a
+/// bug.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the variable only says how many seeds to try"
+    reason = "the variable only sets the number of seeds"
 )]
 fn check(scenario: fn(&mut Site), has_bug: bool) {
     let seeds = match std::env::var("SCENARIO_SEEDS") {
         Ok(count) => count.parse().expect("a number of seeds"),
         Err(_) => sample_size(SEEDS, 2),
     };
+
     for seed in 0..seeds {
         println!("seed {seed}");
         let watch = ErrorWatch::default();
         watch.over(|| scenario(&mut Site::new(seed)));
-        assert_eq!(
-            watch.first().filter(|_| !has_bug),
-            None,
-            "a node logs an error"
-        );
+        if !has_bug {
+            assert_eq!(watch.first(), None, "a node logged an error");
+        }
     }
 }
 

@@ -1,5 +1,6 @@
-//! Services that give other replies than their peers, or than they did before a restart
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Services that reply differently from their peers, or from how they did before a restart.
+//!
+//! See docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::time::Duration;
 
@@ -17,30 +18,31 @@ use lab::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, World};
 
-/// Time in which idle replicas compare their last state and store its hash: two periods of 250 ms,
-/// an election timeout of 400 ms, and a margin.
+/// Time for idle replicas to compare their last state and store its hash: two 250 ms periods, a 400
+/// ms election timeout, and a margin.
 const STORED_WITHIN: Duration = Duration::from_millis(1_100);
-/// Time in which replicas agree again. A dispute takes 2 s, and two repairs of a node are 10 s
-/// apart.
+/// Time for replicas to agree again. A dispute takes 2 s, and a node waits 10 s between repairs.
 const AGREED_WITHIN: Duration = Duration::from_secs(25);
 
 /// Starts a cluster whose replicas may differ, with or without a state hash.
 fn start(site: &mut Site, sizes: &[u16], is_durable: bool) -> Scenario {
     let mut config = site.config(sizes);
     let has_hash = site.rng().random_bool(0.4);
-    (config.node.durable, config.node.timing.tick) = (is_durable, 4 * TICK);
+    config.node.durable = is_durable;
+    config.node.timing.tick = 4 * TICK;
     config.node.limits.window_entries_max = site.pick(&[2, 4]);
     config.node.limits.snapshots.retry_after = 100 * MS;
+
     let mut s = site.launch(config, has_hash);
     println!("the service has a state hash: {has_hash}");
-    s.all()
-        .into_iter()
-        .for_each(|id| s.node_mut(id).exempt_state());
+    for id in s.all() {
+        s.node_mut(id).exempt_state();
+    }
     open(&mut s);
     s
 }
 
-/// Checks that all nodes become ready, with a state that a quorum has confirmed.
+/// Waits until all nodes are ready, with a state that a quorum has confirmed.
 fn agree(s: &mut Scenario) {
     let end = s.now() + AGREED_WITHIN;
     let is_sound = |s: &Scenario, id| {
@@ -48,10 +50,11 @@ fn agree(s: &mut Scenario) {
             of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last
         })
     };
+
     while let Some(id) = s.all().into_iter().find(|id| !is_sound(s, *id)) {
         assert!(
             s.node(id).is_some(),
-            "n{id} does not run; it has stopped for {:?}",
+            "n{id} is not running; it stopped because of {:?}",
             s.host(id).stopped()
         );
         assert!(s.now() < end, "n{id} is not sound after {AGREED_WITHIN:?}");
@@ -59,83 +62,94 @@ fn agree(s: &mut Scenario) {
     }
 }
 
-/// The programs that all nodes get in a restart.
+/// The build that all nodes restart with.
 #[derive(Clone, Copy, Debug)]
 struct Build {
-    /// Number of the program, whose version is one more.
+    /// Index of the binary, which is its version minus one.
     program: usize,
-    /// Amount that the build adds to each addition to [`FRAGILE`].
+    /// Extra amount added to each addition to [`FRAGILE`].
     surplus: u64,
 }
 
-/// Restarts all nodes with a build. Each accepts the changed replies at its index, if it has one.
+/// Restarts all nodes with `build`. Each accepts changed replies at its index in `accepted`, if
+/// any.
 fn restart(s: &mut Scenario, bugs: &Bugs, build: Build, accepted: &[LogIndex]) {
     println!("all restart with {build:?} and accept {accepted:?}");
     bugs.set_surplus(build.surplus);
     for id in s.all() {
         let settings = s.host_mut(id).settings_mut();
-        // The first build has the number 1.
-        (settings.program, settings.build) = (build.program, build.surplus + 1);
+        // Build ids start at 1.
+        settings.program = build.program;
+        settings.build = build.surplus + 1;
         settings.accept_changed_replies = accepted.get(usize::from(id - 1)).copied();
     }
+
     s.restart_all(Duration::ZERO);
 }
 
-/// Checks that all nodes stop for changed replies, and that no client gets a response until then.
-/// Meanwhile an operator asks for snapshots. Returns the index that each node names.
+/// Asserts that all nodes stop because of changed replies without answering any client, even though
+/// an operator keeps asking for snapshots. Returns the index that each node reports.
 fn stop(s: &mut Scenario) -> Vec<LogIndex> {
     let end = s.now() + 10 * SECOND;
     let replies = watch_replies(s);
     while !s.running().is_empty() {
         assert!(s.now() < end, "nodes {:?} keep running", s.running());
         s.run_for(100 * MS);
-        s.running()
-            .into_iter()
-            .for_each(|id| _ = s.node_mut(id).take_snapshot());
+        for id in s.running() {
+            _ = s.node_mut(id).take_snapshot();
+        }
         assert!(
             replies.hits() == 0,
-            "a node replies from a state that it has not verified"
+            "a node replied from a state that it has not verified"
         );
     }
+
     let named = |id| match s.host(id).stopped() {
         Some(StopReason::ChangedReplies(changed)) if changed.is_by_upgrade() => changed.index(),
-        other => panic!("n{id} has stopped for {other:?}"),
+        other => panic!("n{id} stopped because of {other:?}"),
     };
     s.all().into_iter().map(named).collect()
 }
 
-/// All nodes restart with a build that executes some stored writes differently. They must stop
-/// before that has any effect. Then the operator goes back, and no reply has changed. Or the
-/// operator accepts the change, which ends with equal states, lasts, and hides no later change.
+/// All nodes restart with a build that executes some stored writes differently, and must stop
+/// before that has any effect.
+///
+/// If the operator then rolls back, no reply has changed. If the operator accepts the change
+/// instead, the replicas end up equal, the decision is permanent, and it hides no later change.
 pub(super) fn changed_program(site: &mut Site) {
     let s = &mut start(site, &[1, 3, 3, 3], true);
     let goes_back = s.chance(0.5);
     let mut value = 0;
-    // Nodes that replay from different snapshots get different states.
+
+    // Nodes that replay from different snapshots end up with different states.
     for id in s.all() {
         if s.chance(0.9) {
-            // An idle follower learns of the last commit by a heartbeat.
+            // An idle follower only learns of the last commit from a heartbeat.
             s.run_for(10 * TICK);
             s.node_mut(id).take_snapshot();
             s.run_for(4 * TICK);
         }
         value = s.client(CALLER).value(Add(FRAGILE, 1));
     }
+
     let lost = s.lose("response").to(Party::Client(LOADER));
     if goes_back {
         s.client(LOADER).begin(Add(FRAGILE, 1));
         s.run_for(TICK);
-        // The replay lasts until the nodes have a leader.
+        // Make the replay last until the nodes have a leader.
         let count = s.rng().random_range(16..=32);
         let delay = s.between(100 * MS..=200 * MS);
-        (0..count).for_each(|_| _ = s.client(CALLER).value(Add(1, 1)));
+        for _ in 0..count {
+            s.client(CALLER).value(Add(1, 1));
+        }
         s.run_for(STORED_WITHIN);
-        s.all()
-            .into_iter()
-            .for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
+        for id in s.all() {
+            s.host_mut(id).settings_mut().service_delay = delay;
+        }
     } else {
         s.run_for(STORED_WITHIN);
     }
+
     let changed = Build {
         program: usize::from(goes_back && s.chance(0.7)),
         surplus: 1,
@@ -143,9 +157,11 @@ pub(super) fn changed_program(site: &mut Site) {
     restart(s, site.bugs(), changed, &[]);
     s.stop(&lost);
     let indices = stop(s);
-    s.all()
-        .into_iter()
-        .for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+
+    for id in s.all() {
+        s.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+    }
+
     if goes_back {
         restart(
             s,
@@ -168,10 +184,12 @@ pub(super) fn changed_program(site: &mut Site) {
         );
         return;
     }
+
     restart(s, site.bugs(), changed, &indices);
     agree(s);
     let accepted = s.client(CALLER).value(Get(FRAGILE));
     s.run_for(STORED_WITHIN);
+
     restart(s, site.bugs(), changed, &[]);
     agree(s);
     let kept = s.client(CALLER).value(Add(FRAGILE, 1)) - 2;
@@ -179,6 +197,7 @@ pub(super) fn changed_program(site: &mut Site) {
         kept == accepted,
         "a register has {kept} instead of {accepted}"
     );
+
     s.run_for(STORED_WITHIN);
     restart(
         s,
@@ -192,16 +211,18 @@ pub(super) fn changed_program(site: &mut Site) {
     stop(s);
 }
 
-/// Checks that a replica which differs from a majority with another program keeps its state, and
-/// that no node may stop meanwhile. Then the operator decides for the majority, or goes back.
+/// Asserts that a replica keeps its state if it differs from a majority that runs another build,
+/// and that no node may be stopped meanwhile. The operator then sides with the majority, or rolls
+/// back.
 fn hold(s: &mut Scenario, held: u16, sound: u16) {
     println!("n{sound} takes over while the repair of n{held} is held");
     _ = s.cluster_mut().request_transfer(Some(sound));
     load(s, 10 * MS, 2 * SECOND);
     assert!(
         s.counters(held).states_repaired == 0,
-        "another program has overwritten a state"
+        "a state was overwritten by another build"
     );
+
     let members = s.node(sound).map(|node| node.members_report());
     let statuses = s.all().into_iter().filter_map(|id| status(s, id)).collect();
     let overview = members.map(|members| Overview::new(members, statuses));
@@ -215,6 +236,7 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
         stoppable.is_none(),
         "node {stoppable:?} may stop while a repair is held"
     );
+
     if s.chance(0.5) {
         s.node_mut(held).accept_state_of_leader();
     } else {
@@ -222,32 +244,39 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
     }
 }
 
-/// A bug damages a minority of the replicas, of which one may run the next version. One wrong reply
-/// shows the damage. These replicas notice it, and then serve neither clients nor peers, however
-/// long their repair takes or is held. No other replica gives up its state.
+/// A bug corrupts a minority of the replicas, one of which may run the next version, and a single
+/// wrong reply reveals it.
+///
+/// Those replicas must notice, and serve neither clients nor peers for as long as their repair
+/// takes or is held. No other replica may discard its state.
 pub(super) fn diverged_replicas(site: &mut Site) {
     let is_durable = site.rng().random_bool(0.8);
     let s = &mut start(site, &[3, 5, 5, 5], is_durable);
     let mut damaged = s.all();
     damaged.shuffle(s.rng());
     let sound = damaged.split_off(damaged.len() / 2);
+
     let is_upgraded = is_durable && s.chance(0.4);
     if is_upgraded {
         println!("n{} runs the next version", damaged[0]);
         s.node_mut(damaged[0]).restart_with(1);
         agree(s);
     }
+
     println!("nodes {damaged:?} are damaged");
-    // A client keeps asking for a reply that the replicas have in their caches.
+    // A client keeps asking for a reply that the replicas have cached.
     let unanswered = s.lose("response").to(Party::Client(LOADER));
     burst(s, 1);
     s.run_for(TICK);
+
     let hashes = s.lose("state_hash");
-    damaged.iter().for_each(|id| site.bugs().damage(*id));
-    // The last write removes the wrong reply from the caches.
-    [1, FRAGILE, 1]
-        .into_iter()
-        .for_each(|register| _ = s.client(CALLER).value(Add(register, 0)));
+    for id in &damaged {
+        site.bugs().damage(*id);
+    }
+    // The last write evicts the wrong reply from the caches.
+    for register in [1, FRAGILE, 1] {
+        s.client(CALLER).value(Add(register, 0));
+    }
     s.run_for(12 * TICK);
     s.node_mut(damaged[0]).take_snapshot();
     s.run_for(4 * TICK);
@@ -263,7 +292,9 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     s.within(2 * SECOND, "the replicas notice their damage", |world| {
         damaged.iter().all(|id| knows(world, id))
     });
-    [unanswered, fetches].iter().for_each(|rule| s.stop(rule));
+
+    s.stop(&unanswered);
+    s.stop(&fetches);
     let mut delays = vec![transfers];
     delays.extend(sound.iter().map(|id| s.lose("snapshot_fetch").to(*id)));
     let replies = sound
@@ -271,17 +302,21 @@ pub(super) fn diverged_replicas(site: &mut Site) {
         .fold(watch_replies(s), |rule, id| rule.not_from(*id));
     let chunks = s.watch("snapshot_chunk");
     s.run_for(SECOND);
-    assert!(replies.hits() == 0, "a diverged replica answers a client");
-    assert!(chunks.hits() == 0, "a diverged replica serves its snapshot");
-    delays.iter().for_each(|rule| s.stop(rule));
+    assert!(replies.hits() == 0, "a diverged replica answered a client");
+    assert!(chunks.hits() == 0, "a diverged replica served its snapshot");
+
+    for rule in &delays {
+        s.stop(rule);
+    }
     if is_upgraded {
         hold(s, damaged[0], sound[0]);
     }
     agree(s);
+
     let wronged = sound.iter().find(|id| s.counters(**id).states_diverged > 0);
     assert!(
         wronged.is_none(),
-        "the sound replica {wronged:?} gives up its state"
+        "the sound replica {wronged:?} discarded its state"
     );
     let value = s.client(CALLER).value(Add(FRAGILE, 0));
     assert!(value == 0, "a register has {value} after the repair");

@@ -1,4 +1,4 @@
-//! The service of the scenarios: registers, of which a few have side effects or bugs.
+//! The service for random scenarios: registers, a few of which have side effects or bugs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -14,26 +14,25 @@ use simulator::world::Program;
 
 /// The register that the [bugs](Bugs) affect.
 pub(super) const FRAGILE: u64 = 100;
-/// A `Set` of this register returns the agreed time of day in nanoseconds.
+/// Setting this register returns the agreed time of day, in nanoseconds.
 pub(super) const DATE: u64 = 101;
-/// A `Set` of this register makes its client the receiver of all messages.
+/// Setting this register subscribes the client to all events.
 pub(super) const WATCHER: u64 = 102;
-/// A `Set` of this register sets a timer of so many milliseconds, which sends a message.
+/// Setting this register starts a timer of that many milliseconds, which sends an event.
 pub(super) const ALARM: u64 = 103;
 /// See [`publish`].
 const PUBLISH: u64 = 104;
 
-/// Returns the request that sends `count` messages of `len` bytes to the watcher.
+/// Returns a request that sends `count` events of `len` bytes to the watcher.
 pub(super) fn publish(count: usize, len: usize) -> Request {
     Set(PUBLISH, (count as u64) << 32 | len as u64)
 }
 
-/// The bugs of the services of a cluster. Clones share them.
+/// Bugs to inject into a cluster's services. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bugs {
-    /// Amount that services which start from now on add to each addition to [`FRAGILE`].
     surplus: Arc<AtomicU64>,
-    /// One bit for each node whose next write damages [`FRAGILE`].
+    /// One bit for each node whose next write corrupts [`FRAGILE`].
     doomed: Arc<AtomicU64>,
 }
 
@@ -48,7 +47,7 @@ impl Bugs {
         self.doomed.fetch_or(1 << id, Relaxed);
     }
 
-    /// Returns programs of the versions 1 and 2 with these bugs, and with or without a state hash.
+    /// Returns builds for versions 1 and 2 that have these bugs.
     pub(super) fn programs(&self, has_hash: bool) -> Vec<Program> {
         vec![self.program::<1>(has_hash), self.program::<2>(has_hash)]
     }
@@ -95,6 +94,7 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
                 &mut Reply::new(8),
             );
         }
+
         let executed = match Request::decode(request) {
             Some(Add(FRAGILE, amount)) => Add(FRAGILE, amount + self.surplus).encode(),
             Some(Set(WATCHER, _)) => {
@@ -111,11 +111,14 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
                 request.clone()
             }
             Some(Set(PUBLISH, amount)) => {
-                (0..amount >> 32).for_each(|_| self.send(amount as u32 as usize, context));
+                for _ in 0..amount >> 32 {
+                    self.send(amount as u32 as usize, context);
+                }
                 request.clone()
             }
             _ => request.clone(),
         };
+
         self.registers.apply(&executed, context, reply);
     }
 
@@ -128,7 +131,10 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().filter(|_| self.has_hash)
+        if !self.has_hash {
+            return None;
+        }
+        self.registers.state_hash()
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -1,6 +1,7 @@
-//! Clients without sessions that use their request ids again, as those of the published C
-//! implementation do (docs/internals/protocol/wire.md#multi-packet-messages,
-//! docs/internals/protocol/sessions.md, docs/internals/protocol/flow-control.md).
+//! Sessionless clients that reuse their rids, as the published C implementation does.
+//!
+//! See docs/internals/protocol/sessions.md and
+//! docs/internals/protocol/wire.md#multi-packet-messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,16 +21,17 @@ use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 use simulator::world::{gateway_address, request_address};
 
-/// The register of the sessionless writes.
+/// The register that sessionless writes add to.
 const COUNTER: u64 = 2;
-/// Length of a request that waits for an ACK after its first packet.
+/// Size of a request that has to wait for an ACK after its first packet.
 const LONG: usize = 2_000;
-/// Time after which a request that went another way than to the group has no effect any more. Its
-/// ForwardIds takes up to 50 ms, and 40 ms more if the leader ignores the first one. Followers then
-/// expect its copy for 100 ms.
+/// How long a request that wasn't sent to the group can still have effects.
+///
+/// Its ForwardIds takes up to 50 ms, plus 40 ms if the leader ignores the first one. Followers then
+/// expect their copy for 100 ms.
 const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 
-/// Returns the numbers in the replies that have arrived at an address.
+/// Returns the values in the replies that have arrived at `at`.
 fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
     s.network_mut()
         .mailbox(at)
@@ -38,15 +40,17 @@ fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
         .collect()
 }
 
-/// A client has one counter for all its ports, which wraps, or begins anew after a restart. Each id
-/// always has the same request. A read gets one reply. So does a write, unless the nodes must still
-/// remember it.
+/// A client shares one rid counter among its ports, which wraps or restarts from zero, and each rid
+/// always carries the same request. Every read gets one reply, and so does every write that the
+/// nodes no longer have to remember.
 pub(super) fn reused_ids(site: &mut Site) {
     let mut config = site.config(&[3, 3, 5]);
     let remembered = site.pick(&[4, 6, 8]);
-    (config.node.limits.plain.newer_max, config.node.timing.tick) = (remembered, 4 * TICK);
+    config.node.limits.plain.newer_max = remembered;
+    config.node.timing.tick = 4 * TICK;
     config.node.limits.plain.age_max = 100 * SECOND;
     let s = &mut site.start(config);
+
     let ports = s.pick(&[1, 4, 4]);
     let ids = 2 * remembered as u16;
     let draw = |s: &mut Scenario| {
@@ -59,7 +63,8 @@ pub(super) fn reused_ids(site: &mut Site) {
     };
     let requests: Vec<_> = (0..ids).map(|_| draw(s)).collect();
     println!("nodes remember a write for {remembered} requests; {ports} ports and {ids} ids");
-    // The number of each write among the ordered requests.
+
+    // Each write's position among the ordered requests.
     let mut writes: BTreeMap<u16, u64> = BTreeMap::new();
     let mut rid = 0;
     let mut ordered = 0_u64;
@@ -69,6 +74,7 @@ pub(super) fn reused_ids(site: &mut Site) {
         let (request, len) = requests[usize::from(rid)];
         let way = send(s, from, rid, packets(Policy::Replicated, rid, request, len));
         let got = answers(s, from);
+
         let is_write = request != Get(COUNTER);
         let newer = writes.get(&rid).map(|number| ordered - number);
         let what = || {
@@ -82,30 +88,40 @@ pub(super) fn reused_ids(site: &mut Site) {
             "{}",
             what()
         );
+
         if !got.is_empty() {
-            (ordered, value) = (ordered + 1, value + u64::from(is_write));
+            ordered += 1;
+            if is_write {
+                value += 1;
+            }
             assert!(
                 got == [Some(value)] && newer.is_none_or(|newer| newer + 1 >= remembered),
                 "{}",
                 what()
             );
-            writes.extend(is_write.then_some((rid, ordered)));
+            if is_write {
+                writes.insert(rid, ordered);
+            }
         }
-        // A restart takes so long that the client has completed two requests before it.
+
+        // A client completes at least two requests before it restarts.
         rid = if rid > 0 && s.chance(0.05) {
             0
         } else {
             (rid + 1) % ids
         };
     }
+
     s.assert_elections_at_most(0);
 }
 
-/// Sends a request on a random way, and waits for its effects. Returns a description of the way.
+/// Sends a request by a random route, waits for its effects, and returns a description of the
+/// route.
 fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &'static str {
     let leader = request_address(s.first_leader());
     let first = packets.remove(0);
     let follower = request_address(s.pick(&s.followers()));
+
     let (way, wait) = match s.rng().random_range(0..16) {
         _ if !packets.is_empty() => {
             s.network_mut().send_raw_to_group(from, first);
@@ -116,10 +132,10 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
                 acks == [write_ack(rid)],
                 "the first packet with id {rid} gets {acks:?}"
             );
-            packets
-                .into_iter()
-                .for_each(|packet| s.network_mut().send_raw(from, leader, packet));
-            // The followers ask each other for the body in vain, before they ask the leader.
+            for packet in packets {
+                s.network_mut().send_raw(from, leader, packet);
+            }
+            // The followers first ask each other for the body, and only then the leader.
             ("in several packets", 2 * PROMPT)
         }
         0 => {
@@ -138,12 +154,13 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
             ("to the group", PROMPT)
         }
     };
+
     s.run_for(wait);
     way
 }
 
-/// A client tries a long request again with the same id, while a gateway has no credit. Each
-/// attempt gets a DROP, and the first one with a credit gets an ACK.
+/// A client retries a large request with the same rid while the gateway has no credits. Each
+/// attempt gets a DROP, until one finds a credit and gets an ACK.
 pub(super) fn full_gateway(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let credits = site.pick(&[1, 2, 3]);
@@ -153,9 +170,11 @@ pub(super) fn full_gateway(site: &mut Site) {
     });
     let s = &mut site.start(config);
     s.run_for(2 * TICK);
+
     let rid = s.rng().random();
     let refusals = s.rng().random_range(1..=3);
     println!("a request is tried {refusals} times while all {credits} credits are in use");
+
     let feedback = s.hold("feedback");
     for other in 0..credits as u16 {
         s.network_mut().send_raw(
@@ -164,6 +183,7 @@ pub(super) fn full_gateway(site: &mut Site) {
             packets(Policy::Replicated, other, Get(COUNTER), 0).remove(0),
         );
     }
+
     for attempt in 0..=refusals {
         if attempt == refusals {
             s.release(&feedback);

@@ -1,4 +1,4 @@
-//! The clusters of random scenarios: their configurations, and their start.
+//! Configuring and starting the clusters for random scenarios.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use simulator::registers::Request::Add;
 use simulator::streams::stream;
 use simulator::{Latency, WorldConfig};
 
-/// The default tick, which clusters have unless their scenario is long.
+/// The default tick. Only long scenarios use another.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
-/// Draws the configuration of a scenario from a seed, and starts its cluster.
+/// Generates a scenario's configuration from a seed, and starts its cluster.
 pub(super) struct Site {
     seed: u64,
     rng: SmallRng,
@@ -34,12 +34,11 @@ impl Site {
         }
     }
 
-    /// Returns the bugs of the services that this site starts.
     pub(super) fn bugs(&self) -> &Bugs {
         &self.bugs
     }
 
-    /// Returns the next of these values for each seed, so that a few seeds cover them all.
+    /// Cycles through `of` by seed, so that a few seeds cover every value.
     pub(super) fn in_turn<T: Copy>(&self, of: &[T]) -> T {
         of[self.seed as usize % of.len()]
     }
@@ -56,48 +55,49 @@ impl Site {
         self.rng.random_range(range)
     }
 
-    /// Draws a cluster of one of these sizes, on a fast network without faults. No checker runs,
-    /// because the swarm checks Raft.
+    /// Generates a cluster with one of `sizes`, on a fast, fault-free network. The checkers are
+    /// off, because the swarm already checks Raft.
     pub(super) fn config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = WorldConfig::new(self.rng.random(), self.pick(sizes));
         config.checks = false;
-        (config.clients, config.loopback, config.network.in_order) = (2, false, true);
-        (config.node.durable, config.client.timeout) = (self.rng.random_bool(0.2), 100 * SECOND);
+        config.clients = 2;
+        config.loopback = false;
+        config.network.in_order = true;
+        config.node.durable = self.rng.random_bool(0.2);
+        config.client.timeout = 100 * SECOND;
         config
     }
 
-    /// Draws a [configuration](Self::config) whose clients send each request once and at once. So
-    /// no retransmission hides a mistake of the nodes.
+    /// Like [`config`](Self::config), but clients send each request immediately and only once, so
+    /// that no retransmission can hide a bug in the nodes.
     pub(super) fn send_once_config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = self.config(sizes);
         let client = &mut config.client;
         let never = 3_600 * SECOND;
-        (
-            client.retransmit_initial,
-            client.retransmit_min,
-            client.retransmit_max,
-        ) = (never, never, never);
-        (
-            client.timeout,
-            client.session_idle,
-            client.congestion_control,
-        ) = (4 * never, 4 * never, false);
+        client.retransmit_initial = never;
+        client.retransmit_min = never;
+        client.retransmit_max = never;
+        client.timeout = 4 * never;
+        client.session_idle = 4 * never;
+        client.congestion_control = false;
         config
     }
 
-    /// Draws a [configuration](Self::send_once_config) with an aggregator. Its nodes read the
-    /// requests of a burst together, because only an Append of several entries uses the aggregator.
+    /// Like [`send_once_config`](Self::send_once_config), but with an aggregator. Nodes read a
+    /// burst of requests together, because only Appends with several entries use the aggregator.
     pub(super) fn aggregated_config(&mut self) -> WorldConfig {
         let mut config = self.send_once_config(&[5, 5, 7]);
-        (config.node.mode, config.aggregators, config.node.durable) =
-            (Mode::HovercraftPlusPlus, 1, false);
+        config.node.mode = Mode::HovercraftPlusPlus;
+        config.aggregators = 1;
+        config.node.durable = false;
         config.network.latency =
             Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
-        (config.network.processing, config.read_at_once) = (US, 64);
+        config.network.processing = US;
+        config.read_at_once = 64;
         config
     }
 
-    /// Starts the nodes of a cluster, with or without a state hash.
+    /// Starts a cluster's nodes.
     pub(super) fn launch(&self, config: WorldConfig, has_hash: bool) -> Scenario {
         println!(
             "{} nodes {}",
@@ -113,23 +113,26 @@ impl Site {
             .of_programs(self.bugs.programs(has_hash))
     }
 
-    /// Starts a cluster, and returns it when it has a leader and both clients have had a reply.
+    /// Starts a cluster, and waits until it has a leader and both clients have had a reply.
     pub(super) fn start(&self, config: WorldConfig) -> Scenario {
         let mut s = self.launch(config, true);
         open(&mut s);
         s
     }
 
-    /// [Starts](Self::start) a cluster, which must answer a burst and a short load promptly.
+    /// Like [`start`](Self::start), and asserts that a burst and a short load are answered
+    /// promptly.
     pub(super) fn start_busy(&self, config: WorldConfig) -> Scenario {
         let mut s = self.start(config);
         let phase = s.between(Duration::ZERO..=2 * TICK);
         s.run_for(phase);
-        // The leader answers a lone client itself.
+
+        // Use both clients, because the leader answers a single one itself.
         s.client(CALLER).begin_many(4, Add(1, 1));
         burst(&mut s, 4);
         s.client(CALLER).end_within(PROMPT, 4);
         answers_within(&mut s, PROMPT);
+
         let time = s.between(2 * TICK..=4 * TICK);
         load(&mut s, BUSY, time);
         answers_within(&mut s, PROMPT);
@@ -137,14 +140,15 @@ impl Site {
     }
 }
 
-/// Waits for a leader, and lets both clients open their sessions.
+/// Waits for a leader, and opens both clients' sessions.
 pub(super) fn open(s: &mut Scenario) {
     if s.config().node.mode != Mode::Unreplicated {
         s.elect();
     }
-    // The leader has heard all followers after one heartbeat.
+    // After one heartbeat, the leader has heard from all followers.
     let heartbeat = 3 * s.config().node.timing.tick;
     s.run_for(heartbeat);
+
     for client in [LOADER, CALLER] {
         s.client(client).value(Add(1, 1));
     }

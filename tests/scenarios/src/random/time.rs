@@ -1,5 +1,6 @@
-//! Log time and the agreed time of day outlast failovers, restarts and wrong clocks
-//! (docs/internals/protocol/sessions.md, docs/internals/protocol/clusters.md#time-of-day).
+//! Log time and the agreed time of day survive failovers, restarts and wrong clocks.
+//!
+//! See docs/internals/protocol/sessions.md and docs/internals/protocol/clusters.md#time-of-day.
 
 use std::time::Duration;
 
@@ -12,23 +13,25 @@ use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::registers::Request::Set;
 
-/// Time in which the leader learns all clocks: two heartbeats, and a margin.
+/// Time for the leader to learn all clocks: two heartbeats, and a margin.
 const HEARD_WITHIN: Duration = Duration::from_millis(50);
 
-/// An idle cluster has a timer, and loses its leader or restarts. The timer is never early. It is
-/// late by the time without a leader, and after a restart by up to a second more.
+/// An idle cluster with a timer loses its leader or restarts. The timer must never fire early. It
+/// may be late by the time spent without a leader, plus up to a second after a restart.
 pub(super) fn timer(site: &mut Site) {
     let mut config = site.config(&[3]);
     let restarts = site.rng().random_bool(0.5);
     config.node.durable |= restarts;
     config.node.timing.tick = 4 * TICK;
     let s = &mut site.start(config);
+
     let idle = s.between(SECOND / 4..=SECOND) * if restarts { 4 } else { 1 };
     let after = Duration::from_millis((idle + s.between(100 * MS..=300 * MS)).as_millis() as u64);
     s.client(CALLER).value(Set(WATCHER, 0));
     let set = s.now();
     s.client(CALLER).value(Set(ALARM, after.as_millis() as u64));
     s.run_for(idle);
+
     println!(
         "a timer of {after:?}; after {idle:?} {}",
         if restarts {
@@ -37,6 +40,7 @@ pub(super) fn timer(site: &mut Site) {
             "the leader dies"
         }
     );
+
     let lost = s.now();
     let leader = s.first_leader();
     if restarts {
@@ -46,42 +50,46 @@ pub(super) fn timer(site: &mut Site) {
         s.node_mut(leader).kill();
     }
     s.elect();
+
     let latest =
         after + s.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
     loop {
         if let Some((at, _)) = s.client_mut(CALLER).take_events().first() {
             assert!(
                 at.since(set) >= after,
-                "the timer fires after {:?}",
+                "the timer fired after {:?}",
                 at.since(set)
             );
             return;
         }
-        assert!(s.now() < set + latest, "the timer takes over {latest:?}");
+        assert!(
+            s.now() < set + latest,
+            "the timer took more than {latest:?}"
+        );
         s.run_for(2 * TICK);
     }
 }
 
-/// A node's view of the time of day, which is one of two times that are far apart.
+/// A node's view of the time of day, which is one of two widely separated times.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
-    /// Whether its machine shows the later time.
+    /// Whether the machine's clock shows the later time.
     shows_late: bool,
     /// Whether the node believes the later time.
     trusts_late: bool,
 }
 
 impl Clock {
-    /// Whether the node has seen its clock jump ahead, and refuses that.
+    /// Whether the node has seen its clock jump ahead, and refuses to follow.
     fn objects(self) -> bool {
         self.shows_late && !self.trusts_late
     }
 }
 
-/// The rules of docs/internals/protocol/clusters.md#time-of-day for clocks that show one of two
+/// A model of docs/internals/protocol/clusters.md#time-of-day, for clocks that show one of two
 /// times.
 struct Dates {
-    /// The errors of the two times, in nanoseconds.
+    /// The offsets of the two times from the true time, in nanoseconds.
     errors: [i64; 2],
     clocks: [Clock; 3],
     /// Whether the agreed time is the later one.
@@ -89,41 +97,42 @@ struct Dates {
 }
 
 impl Dates {
-    /// Sets the clock of a machine.
     fn set(&mut self, s: &mut Scenario, id: u16, is_late: bool) {
         s.host_mut(id).settings_mut().time_of_day_error = self.errors[usize::from(is_late)];
         self.clocks[usize::from(id - 1)].shows_late = is_late;
         self.repair();
     }
 
-    /// Lets a node believe its clock, as after a start or a confirmation.
+    /// Makes a node trust its clock, as it does after a start or a confirmation.
     fn trust(&mut self, id: u16) {
         let clock = &mut self.clocks[usize::from(id - 1)];
         clock.trusts_late = clock.shows_late;
     }
 
-    /// Lets each node accept a jump that ends at the agreed time.
+    /// Makes each node accept a jump that lands on the agreed time.
     fn repair(&mut self) {
         let repaired = self
             .clocks
             .iter_mut()
             .filter(|clock| clock.shows_late == self.is_late);
-        repaired.for_each(|clock| clock.trusts_late = clock.shows_late);
+        for clock in repaired {
+            clock.trusts_late = clock.shows_late;
+        }
     }
 
     fn is_median_late(&self) -> bool {
         self.clocks.iter().filter(|clock| clock.trusts_late).count() >= 2
     }
 
-    /// Checks the agreed time and the refusals after a step. The clocks were `before` until then.
+    /// Checks the agreed time and the refusals after a step that changed the clocks from `before`.
     fn check(&mut self, s: &mut Scenario, before: [Clock; 3]) {
         s.run_for(HEARD_WITHIN);
         let first = s.client(CALLER).value(Set(DATE, 0));
         let began = s.now();
         let error = i128::from(first) - i128::from(s.true_time_of_day().as_nanos());
         let is_late = 2 * error > i128::from(self.errors[0] + self.errors[1]);
-        // The leader learns of the changes one by one, and may act on any mix of old and new
-        // clocks.
+
+        // The leader learns of changes one by one, so it may act on any mix of old and new clocks.
         let both = || before.into_iter().zip(self.clocks);
         let may_jump = both()
             .filter(|(old, new)| old.trusts_late || new.trusts_late)
@@ -141,6 +150,7 @@ impl Dates {
             "the agreed time is late: {is_late}, with {:?}",
             self.clocks
         );
+
         self.is_late = is_late;
         self.repair();
         let off = Duration::from_nanos(
@@ -158,7 +168,8 @@ impl Dates {
             passed >= s.now().since(began) / 2,
             "the agreed time stands still"
         );
-        // The leader also reports a median that it refuses.
+
+        // Skip the leader, which also reports a median that it refuses.
         for (id, clock) in (1..)
             .zip(self.clocks)
             .filter(|(id, _)| s.leader() != Some(*id))
@@ -172,12 +183,14 @@ impl Dates {
     }
 }
 
-/// Clocks jump by minutes or years and return, and nodes restart in between. In the end an operator
-/// may confirm the clocks. The agreed time must follow the [rules](Dates).
+/// Clocks jump by minutes or years and back, with restarts in between, until an operator confirms
+/// them. The agreed time must follow the [model](Dates).
 pub(super) fn wrong_dates(site: &mut Site) {
     let mut config = site.config(&[3]);
-    (config.node.durable, config.node.timing.tick) = (true, 2 * TICK);
+    config.node.durable = true;
+    config.node.timing.tick = 2 * TICK;
     let s = &mut site.launch(config, true);
+
     let far = s.pick(&[300, 3_600, 365 * 86_400]) * 1_000_000_000;
     let errors = s.pick(&[[0, far], [-far, 0]]);
     let is_late = s.chance(0.4);
@@ -190,10 +203,14 @@ pub(super) fn wrong_dates(site: &mut Site) {
         is_late,
     };
     println!("clocks are off by one of {errors:?} ns, and begin late: {is_late}");
-    s.all().into_iter().for_each(|id| dates.set(s, id, is_late));
-    // The first processes have read their clocks already.
+
+    for id in s.all() {
+        dates.set(s, id, is_late);
+    }
+    // The first processes have already read their clocks.
     s.restart_all(Duration::ZERO);
     open(s);
+
     for round in 0..2 {
         let some = |s: &mut Scenario| {
             s.pick(&[
@@ -210,22 +227,27 @@ pub(super) fn wrong_dates(site: &mut Site) {
         let to_late = is_late == (round == 1);
         let before = dates.clocks;
         println!("the clocks of {jumping:?} become late: {to_late}");
-        jumping.iter().for_each(|id| dates.set(s, *id, to_late));
+        for id in jumping {
+            dates.set(s, *id, to_late);
+        }
         dates.check(s, before);
+
         if s.chance(if dates.is_late { 0.6 } else { 0.2 }) {
             let before = dates.clocks;
             let delay = s.pick(&[Duration::ZERO, 500 * MS, 500 * MS]);
             println!("all restart, with services that need {delay:?}");
-            s.all()
-                .into_iter()
-                .for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
-            s.all().into_iter().for_each(|id| dates.trust(id));
+            for id in s.all() {
+                s.host_mut(id).settings_mut().service_delay = delay;
+            }
+            for id in s.all() {
+                dates.trust(id);
+            }
             s.restart_all(Duration::ZERO);
-            // The next leader has a request before it has executed its log.
+            // The next leader receives a request before it has replayed its log.
             s.client(CALLER).value(Set(DATE, 0));
-            s.all()
-                .into_iter()
-                .for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+            for id in s.all() {
+                s.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+            }
             s.run_for(delay);
             dates.check(s, before);
         } else if round == 0 {
@@ -241,6 +263,7 @@ pub(super) fn wrong_dates(site: &mut Site) {
             }
         }
     }
+
     println!("an operator confirms the clocks");
     for id in s.all() {
         s.node_mut(id).accept_time();

@@ -1,4 +1,4 @@
-//! A single follower that receives Appends from the test.
+//! A single follower that receives Appends directly from the test.
 
 use hovercraft_core::config::Mode;
 use hovercraft_core::log::entry::{Entry, EntryKind};
@@ -22,15 +22,15 @@ fn first_of_three() -> NodeConfig {
     )
 }
 
-/// A follower whose service is slower than the group must not accumulate entries and work without
-/// limit (docs/internals/protocol/invariants.md#everything-is-bounded,
-/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+/// A follower whose service is slower than the group must not accumulate unbounded entries and
+/// work. See docs/internals/protocol/invariants.md#everything-is-bounded.
 #[test]
 fn a_follower_with_a_slow_service_stops_accepting_entries() {
     let mut config = first_of_three();
     config.limits.retention.entries_max = 100;
     config.limits.window_entries_max = 64;
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
+
     let mut work = 0;
     let mut rid = 0;
     let mut prev = 0;
@@ -62,6 +62,7 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
         prev += count;
         rid += 1;
         receive_append(&mut node, now, rid, append);
+
         loop {
             match node.poll_output(now) {
                 Output::Timeout(..) => break,
@@ -70,6 +71,7 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
             }
         }
     }
+
     let len = node.consensus().log().len();
     assert!(
         len < 10_000 && work < 10_000,
@@ -99,8 +101,7 @@ fn receive_append(node: &mut Node, now: Instant, rid: u16, append: Append) {
     .unwrap();
 }
 
-/// A late copy of an Append with an arm id must not redirect acknowledgements to the aggregator.
-/// The aggregator does not know the newer entries, which were sent without an arm id, and would
+/// The newer entries were sent without an arm id, so the aggregator doesn't know them and would
 /// drop their acknowledgements.
 #[test]
 fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
@@ -108,6 +109,7 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
     config.mode = Mode::HovercraftPlusPlus;
     config.aggregator = Some(aggregator_address());
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
+
     let append = |prev: u64, arm: u64| {
         let kind = if prev == 0 {
             EntryKind::TermStart
@@ -128,9 +130,11 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
             entries: AppendEntries(vec![AppendEntry { entry, body: None }]),
         }
     };
+
     for (rid, append) in (1..).zip([append(0, 7), append(1, 0), append(0, 7)]) {
         receive_append(&mut node, Instant::ZERO, rid, append);
     }
+
     let mut receivers = Vec::new();
     loop {
         match node.poll_output(Instant::ZERO) {

@@ -1,4 +1,4 @@
-//! Schedules found by reviewers and by sweeps. Each of them once lost, duplicated or stalled an
+//! Schedules found in reviews and sweeps, each of which once lost, duplicated or stalled an
 //! operation.
 
 mod follower;
@@ -24,16 +24,14 @@ use simulator::registers::Request::Add;
 use simulator::world::{peer_address, request_address};
 use simulator::{Party, World, WorldConfig};
 
-/// Fetching continues after lost replies.
-///
-/// 1. A follower misses more bodies than it may fetch at a time, and the replies to its first
-///    fetches are lost.
-/// 2. The network heals. The follower must fetch all missing bodies.
+/// A follower misses more bodies than it may fetch at once, and the replies to its first fetches
+/// are lost. Once the network heals, it must fetch all of them.
 #[test]
 fn fetching_continues_after_lost_replies() {
     let mut world = cluster_of(1, 3, |_| {});
     let leader = world.elect();
     let deaf = (1..=3).find(|id| *id != leader).unwrap();
+
     world.network_mut().lose_when(move |flight| {
         flight.to == Party::Node(deaf)
             && (flight.what == "request" || flight.what == "bodies" || flight.what == "fragment")
@@ -45,14 +43,16 @@ fn fetching_continues_after_lost_replies() {
         world.run_for(Duration::from_micros(if round == 0 { 2000 } else { 200 }));
     }
     drain(&mut world, 0, 600);
+
     world.network_mut().heal();
     converge(&mut world);
 }
 
-/// Bodies that no node has any more must not use up the F fetches that may be in flight.
+/// Bodies that no node has any more must not use up all the fetches that may be in flight. See
+/// docs/internals/protocol/loss.md#missing-body.
 ///
-/// 1. Requests reach only the leader, which is cut off before a follower could fetch a body from
-///    it. This happens twice.
+/// 1. Requests reach only the leader, which is cut off before any follower can fetch a body. This
+///    happens twice.
 /// 2. The bodies expire, and the network heals.
 /// 3. Requests still reach only the leader. The followers must fetch the body of the next one.
 #[test]
@@ -63,10 +63,9 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
     });
     world.elect();
     call(&mut world, 0, Add(1, 1));
+
     for _ in 0..2 {
         let leader = world.elect();
-        // Only the leader receives the requests, and it is cut off before a body could be fetched
-        // from it.
         world.network_mut().lose_when(move |flight| {
             (flight.what == "request" && flight.to != Party::Node(leader))
                 || (flight.what == "bodies" && flight.from == Party::Node(leader))
@@ -77,14 +76,16 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
         for ticket in tickets {
             world.client_mut(0).cancel(ticket);
         }
-        // After 5 s the leader has forgotten the bodies too.
+
+        // After 5 s, the leader has dropped the bodies too.
         world.run_for(5 * SECOND);
         world.network_mut().heal();
         world.elect();
         world.run_for(200 * MS);
     }
     world.client_mut(0).take_completions();
-    // From now on the followers get bodies only by fetching them.
+
+    // From now on, followers can only get bodies by fetching them.
     let leader = world.elect();
     world
         .network_mut()
@@ -99,30 +100,28 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
     );
 }
 
-/// A follower whose unordered set is full of requests that are never ordered must still accept the
-/// bodies that the log needs.
+/// A follower's unordered set is full of requests that are never ordered.
 #[test]
 fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
     let mut world = cluster_of(1, 3, |config| config.node.limits.unordered.count_max = 64);
     let leader = world.elect();
     call(&mut world, 0, Add(1, 1));
+
     let mut rid = 0;
     let mut junk = 0;
     let mut done = 0;
     for _ in 0..2000 {
-        // Any client can send these requests to the followers alone. The leader never receives
-        // them.
+        // Any client could send these to the followers only, so that the leader never sees them.
         for id in (1..=3).filter(|id| *id != leader) {
             rid += 1;
             junk += 1;
             let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
             let packet = sessionless_request(rid as u16, &Add(1_000 + junk, 1).encode());
-            for _ in 0..1 {
-                world
-                    .network_mut()
-                    .send_raw(from, request_address(id), packet.clone());
-            }
+            world
+                .network_mut()
+                .send_raw(from, request_address(id), packet);
         }
+
         if world.client(0).outstanding() == 0 {
             begin(&mut world, 0, Add(1, 1));
         }
@@ -133,6 +132,7 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
             .filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_)))
             .count();
     }
+
     let full: u64 = world
         .running()
         .iter()
@@ -140,14 +140,14 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
         .sum();
     assert!(
         done > 100,
-        "{done} operations in one second, {full} requests refused for lack of room; {world:?}"
+        "{done} operations in one second, {full} requests refused because a set was full; {world:?}"
     );
 }
 
 /// A request that is too old to be ordered must not block its own retransmission.
 ///
 /// 1. All nodes are cut off from each other, so there is no leader.
-/// 2. A client sends a request. It waits for 1.1 s, and may be ordered only within 1 s.
+/// 2. A client sends a request, which waits for 1.1 s but may only be ordered within 1 s.
 /// 3. The network heals, and a leader is elected.
 /// 4. The leader must order the client's next retransmission.
 #[test]
@@ -155,6 +155,7 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     let mut world = cluster_of(1, 3, |_| {});
     world.elect();
     call(&mut world, 0, Add(1, 1));
+
     for a in 1..=3 {
         for b in 1..=3 {
             if a != b {
@@ -165,6 +166,7 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     world.run_for(200 * MS);
     begin(&mut world, 0, Add(1, 1));
     world.run_for(1100 * MS);
+
     world.network_mut().heal();
     world.elect();
     let healed = world.now();
@@ -176,16 +178,18 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     );
 }
 
-/// A sessionless request was executed, but its reply is too long to be sent. The client must not be
-/// told that the request was certainly not executed.
+/// A sessionless request is executed, but its reply is too large to send. The client must not be
+/// told that the request definitely wasn't executed.
 #[test]
 fn an_executed_sessionless_request_is_never_reported_as_not_executed() {
     let mut config = WorldConfig::new(1, 3);
     config.client.sessions = false;
     let mut world: World = World::new(config, Verbose::default);
     world.elect();
+
     world.client_mut(0).submit(Class::Write, &b"x"[..]);
     world.run_for(SECOND);
+
     let executed = world.service::<Verbose>(1).0;
     let completions = world.client_mut(0).take_completions();
     for (_, completion) in completions {
@@ -205,22 +209,25 @@ impl StateMachine for Verbose {
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }
+
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.0 += 1;
         reply.write(&[0; 70_000]);
     }
+
     fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
+
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
     }
+
     fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }
 
-/// A full leader must not answer a sessionless request with DROP. A follower may hold the request
-/// and send a ForwardIds message, so that it is executed later. The DROP would have told the client
-/// that it is certainly not executed.
+/// A full leader must not answer a sessionless request with DROP, which promises that it won't be
+/// executed. A follower may still hold the request, and get it executed later through ForwardIds.
 #[test]
 fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
     let mut consistent = true;
@@ -232,6 +239,7 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
             config.network.latency = jitter(200);
         });
         world.elect();
+
         for key in 0..40 {
             begin(&mut world, 0, Add(key, 1));
         }
@@ -244,8 +252,8 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
             }
             false
         });
-        // Each operation adds 1 to a key of its own, so the sum is the number of executed
-        // operations.
+
+        // Each operation adds 1 to its own key, so the sum counts the executed operations.
         let id = world.leader().unwrap();
         let executed: u64 = (0..40)
             .map(|key| world.service::<Registers>(id).value(key))
@@ -265,7 +273,6 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
     );
 }
 
-/// A client can open a session although the first reply was lost and its entry has left the log.
 #[test]
 fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     let mut world = cluster_of(1, 3, |config| {
@@ -274,6 +281,7 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     });
     world.elect();
     call(&mut world, 0, Add(1, 1));
+
     world
         .network_mut()
         .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
@@ -282,6 +290,7 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     for _ in 0..30 {
         call(&mut world, 0, Add(1, 1));
     }
+
     world.network_mut().heal();
     let healed = world.now();
     drain(&mut world, 1, 1);
@@ -289,8 +298,8 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     assert!(took < 500 * MS, "it took {took:?}");
 }
 
-/// Log time must not go back when the log holds only entries without a time. An assertion in the
-/// applier checks this.
+/// The log ends up holding only entries without a time. An assertion in the applier checks that log
+/// time doesn't go back.
 #[test]
 fn log_time_never_goes_back_after_compaction_and_elections() {
     let mut world = cluster_of(1, 5, |config| config.node.limits.retention.entries_max = 1);
@@ -298,6 +307,7 @@ fn log_time_never_goes_back_after_compaction_and_elections() {
     world.run_for(5 * SECOND);
     call(&mut world, 0, Add(1, 1));
     world.run_for(100 * MS);
+
     for _ in 0..2 {
         let leader = world.elect();
         world.node_mut(leader).kill();
@@ -306,7 +316,7 @@ fn log_time_never_goes_back_after_compaction_and_elections() {
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
-/// A late copy of a sessionless request must not be executed again.
+/// A delayed duplicate of a sessionless request must not be executed again.
 ///
 /// 1. The request is executed, and its entry leaves the log.
 /// 2. The network delivers a late copy to all nodes.
@@ -318,6 +328,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
         config.node.limits.retention.entries_max = 8;
     });
     let leader = world.elect();
+
     let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let packet = sessionless_request(7, &Add(5, 1).encode());
     for id in 1..=3 {
@@ -327,9 +338,11 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     }
     world.run_for(5 * MS);
     assert_eq!(world.service::<Registers>(leader).value(5), 1);
+
     for _ in 0..30 {
         call(&mut world, 0, Add(1, 1));
     }
+
     // The network delivers a late copy to all nodes.
     for id in 1..=3 {
         world
@@ -337,6 +350,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
             .send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(MS);
+
     world.node_mut(leader).kill();
     world.elect();
     world.run_for(SECOND);
@@ -358,7 +372,7 @@ fn sessionless_request(rid: u16, body: &[u8]) -> Bytes {
     head.packets(body, 1472).unwrap().remove(0)
 }
 
-/// Arbitrary packets from clients must not make a node panic or stop the group.
+/// Arbitrary packets from clients must not make a node panic or stall the group.
 #[test]
 fn arbitrary_client_packets_do_not_stop_the_group() {
     for seed in sample(0..20, 2) {
@@ -372,6 +386,7 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
             config.network.latency = jitter(100);
         });
         world.elect();
+
         for round in 0..600 {
             let numbers = [
                 0,
@@ -415,6 +430,7 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                     ..Extensions::default()
                 },
             };
+
             let body_len = [0, 1, 16, 24, 900][rng.random_range(0..5)];
             let mut body = Add(3, 1).encode().to_vec();
             body.resize(body_len, rng.random());
@@ -425,6 +441,7 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 let at = rng.random_range(0..packet.len());
                 packet[at] = rng.random();
             }
+
             let from = Address::v4(
                 Ipv4Addr::new(10, 9, 0, rng.random_range(0..3)),
                 rng.random_range(0..3),
@@ -448,18 +465,20 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 world.node_mut(leader).kill();
             }
         }
+
         world.run_for(4 * SECOND);
         assert!(converged(&mut world), "seed {seed}: {world:?}");
         assert_eq!(call(&mut world, 0, Add(900, 1)), 1, "seed {seed}");
     }
 }
 
-/// A follower that missed 20 000 entries with their bodies catches up from the log within 2 s.
+/// A follower that missed 20,000 entries and their bodies catches up from the log within 2 s.
 #[test]
 fn a_follower_far_behind_catches_up_from_the_log() {
     let mut world = cluster_of(1, 3, |config| config.network.loss = 0.01);
     let leader = world.elect();
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
+
     world.network_mut().isolate(lagging, &[]);
     let mut done = 0;
     while done < 20_000 {
@@ -468,6 +487,7 @@ fn a_follower_far_behind_catches_up_from_the_log() {
         }
         done += drain(&mut world, 0, 100).len();
     }
+
     world.network_mut().heal();
     let healed = world.now();
     converge(&mut world);

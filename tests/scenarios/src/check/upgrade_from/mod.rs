@@ -1,5 +1,7 @@
-//! Tests of a user's upgrade with `upgrade_from`. Correct pairs of programs must pass. A few runs
-//! must find each typical mistake, and say what to do.
+//! Tests of `upgrade_from`, which checks a user's upgrade.
+//!
+//! Correct pairs of builds must pass. Each typical bug must be found within a few runs, with advice
+//! on how to fix it.
 
 mod programs;
 
@@ -15,15 +17,16 @@ use self::programs::bytewise::Counter;
 use self::programs::rewritten::Titles;
 use self::programs::*;
 
-/// Number of runs of a correct pair, and within which each mistake must be found.
+/// Number of runs for a correct pair, and the limit for finding each bug.
 const RUNS: usize = 24;
 
 type Old = v1::Queue<CORRECT>;
 
-/// Executes `runs` runs with an upgrade on this thread, which has the mutation.
+/// Executes `runs` runs that include an upgrade. They stay on this thread, because mutants are
+/// thread-local.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a developer chooses other seeds through the environment"
+    reason = "developers select other seeds through the environment"
 )]
 fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item = Report> {
     let simulation = simulation.into();
@@ -32,6 +35,7 @@ fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item
     let count = std::env::var("SWEEP_COUNT").map_or(runs, |count| {
         count.parse().expect("SWEEP_COUNT is a number")
     });
+
     let seeds = (from..)
         .map(|number| seed_of(1, number))
         .filter(|seed| Options::draw(*seed).upgrades());
@@ -40,7 +44,8 @@ fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item
         .map(move |seed| simulation.run(&Case::of(seed)))
 }
 
-/// Checks that all runs are clean, and that they have upgraded nodes and refused a late rollback.
+/// Asserts that all runs pass and upgrade nodes, and that a late rollback is refused only if the
+/// version was raised.
 #[track_caller]
 fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
     let mut refused = 0;
@@ -59,6 +64,7 @@ fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
         );
         refused += report.tally["programs_refused"];
     }
+
     if !is_raised {
         assert_eq!(refused, 0);
     } else if is_full_sweep() {
@@ -66,13 +72,14 @@ fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
     }
 }
 
-/// Checks that the first failure blames the upgrade, with these words.
+/// Asserts that the first failure blames the upgrade and mentions all of `words`.
 #[track_caller]
 fn assert_found(simulation: impl Into<Simulation>, words: &[&str]) {
     let Report { seed, verdict, .. } = reports(simulation, RUNS)
         .find(Report::has_failed)
         .expect("the mistake is found");
     println!("seed {seed}: {verdict}\n");
+
     let Verdict::Safety(Violation::UpgradeUnsafe { what }) = &verdict else {
         panic!("seed {seed}: {verdict}")
     };
@@ -143,8 +150,9 @@ fn a_program_that_does_not_fit_fails_before_any_run() {
     let message = refused
         .downcast_ref::<String>()
         .expect("the panic has a message");
+
     assert!(
-        message.contains("cannot take over") && message.contains("version 2"),
+        message.contains("is incompatible with the old one") && message.contains("version 2"),
         "{message}"
     );
 }
@@ -166,10 +174,11 @@ fn new_behaviour_before_the_change_is_found_and_reduced() {
     let failure = failure.expect("the mistake is found");
     let text = failure.to_string();
     println!("{text}");
+
     for words in [
         "the upgrade is not safe",
         "Take",
-        "with the old program",
+        "with the old binary",
         "`Context::version` is at least 2",
     ] {
         assert!(text.contains(words), "{text}");
@@ -200,7 +209,7 @@ fn a_reply_that_depends_on_a_new_field_is_found() {
 fn a_read_that_becomes_a_write_is_found() {
     assert_found(
         extended::<READ_BECOMES_WRITE>(),
-        &["`Last` is a read in the old program, but a write"],
+        &["`Last` is a read in the old binary, but a write"],
     );
 }
 
@@ -238,7 +247,7 @@ fn a_snapshot_that_the_old_program_cannot_read_is_found() {
     assert_found(
         pair,
         &[
-            "with the old program cannot restore",
+            "with the old binary cannot restore",
             "8 bytes are no counter",
         ],
     );
@@ -246,12 +255,13 @@ fn a_snapshot_that_the_old_program_cannot_read_is_found() {
 
 #[test]
 fn old_clients_send_the_requests_of_the_old_check() {
-    // Only old clients add jobs, so the invariant fails only if the cluster gets their requests.
+    // Only old clients add jobs, so the invariant breaks only if their requests reach the cluster.
     let old = check(Old::default).requests(|_, _| v1::Request::Add(v1::Kind::Print));
     let new = check(v2::Queue::<CORRECT>::default).requests(|_, _| v2::Request::Added);
     let pair = new
         .invariant(|queue| queue.added() == 0)
         .upgrade_from_check(old);
+
     let failed = reports(pair, RUNS).find(Report::has_failed);
     let Report { verdict, log, .. } = failed.expect("an old client adds a job");
     assert!(

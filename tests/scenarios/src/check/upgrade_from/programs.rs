@@ -1,6 +1,6 @@
-//! Versions of a job queue, correct ones and ones with typical mistakes.
+//! Versions of a job queue, with and without typical upgrade bugs.
 //!
-//! A mistake is a parameter of the type. As a field it would be a part of the schema.
+//! The bug is a type parameter, because a field would become part of the schema.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use hovercraft_core::{Class, ClientId, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
 pub(super) const CORRECT: u8 = 0;
-/// Takes the newest job, whichever version is in force.
+/// Takes the newest job regardless of the active version.
 pub(super) const NEWEST_FIRST: u8 = 1;
 pub(super) const NEW_FIELD_IN_READ: u8 = 2;
 pub(super) const NEW_FIELD_IN_WRITE: u8 = 3;
@@ -82,6 +82,7 @@ pub(super) mod v1 {
                 };
                 return Reply::Taken(taken.map(|(number, _)| number));
             };
+
             self.last += 1;
             self.jobs.insert(
                 self.last,
@@ -126,7 +127,7 @@ pub(super) mod v2 {
     pub(crate) struct Queue<const MISTAKE: u8> {
         jobs: BTreeMap<u64, Job>,
         last: u64,
-        /// Number of jobs added since this version is in force.
+        /// Jobs added since this version became active.
         #[serde(default)]
         added: u64,
     }
@@ -145,7 +146,7 @@ pub(super) mod v2 {
     struct Job {
         kind: Kind,
         owner: Option<ClientId>,
-        /// Number of jobs that were added after this one.
+        /// Jobs added after this one.
         #[serde(default)]
         overtaken: u64,
     }
@@ -199,8 +200,11 @@ pub(super) mod v2 {
             let is_new = |mistake| version >= 2 || MISTAKE == mistake;
             match request {
                 Request::Add(kind) => {
-                    (self.last, self.added) = (self.last + 1, self.added + 1);
-                    self.jobs.values_mut().for_each(|job| job.overtaken += 1);
+                    self.last += 1;
+                    self.added += 1;
+                    for job in self.jobs.values_mut() {
+                        job.overtaken += 1;
+                    }
                     let kind = if is_new(NEW_VARIANT_IN_STATE) && self.last.is_multiple_of(3) {
                         Kind::Scan
                     } else {
@@ -214,6 +218,7 @@ pub(super) mod v2 {
                             overtaken: 0,
                         },
                     );
+
                     let number = self.last;
                     let waiting = self.jobs.len();
                     let event = if is_new(NEW_EVENT) {
@@ -224,6 +229,7 @@ pub(super) mod v2 {
                     if let Some(client) = context.client() {
                         context.send(client, &event);
                     }
+
                     Reply::Number(if MISTAKE == NEW_FIELD_IN_WRITE {
                         self.added
                     } else {
@@ -272,7 +278,7 @@ pub(super) mod v2 {
     }
 }
 
-/// Follows version 1 with another state and other requests, so it needs a migration.
+/// A successor to version 1 with different state and requests, so it needs a migration.
 pub(super) mod rewritten {
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -285,7 +291,6 @@ pub(super) mod rewritten {
     #[derive(Default, Serialize, Deserialize)]
     pub(crate) struct Titles<const MISTAKE: u8> {
         pub(crate) issued: u64,
-        /// Whether the state comes from version 1.
         pub(crate) is_migrated: bool,
         pub(crate) waiting: Vec<(String, Option<ClientId>)>,
     }
@@ -315,6 +320,7 @@ pub(super) mod rewritten {
                 } else {
                     0
                 };
+
                 let waiting = old
                     .jobs
                     .iter()
@@ -339,11 +345,12 @@ pub(super) mod rewritten {
         fn apply(&mut self, request: Request, context: &mut Context<'_, String>) -> String {
             let Request::Push { title } = request else {
                 let (title, owner) = self.waiting.pop().unwrap_or_default();
-                owner
-                    .into_iter()
-                    .for_each(|owner| context.send(owner, &title));
+                if let Some(owner) = owner {
+                    context.send(owner, &title);
+                }
                 return title;
             };
+
             self.issued += 1;
             self.waiting.push((title, context.client()));
             self.issued.to_string()
@@ -362,7 +369,7 @@ pub(super) mod bytewise {
 
     use super::*;
 
-    /// Its snapshots have `LEN` bytes. It reads those of up to `LEN_MAX` bytes.
+    /// Writes snapshots of `LEN` bytes, and can restore those of up to `LEN_MAX` bytes.
     #[derive(Default)]
     pub(crate) struct Counter<const VERSION: u32, const LEN: usize, const LEN_MAX: usize>(u32);
 

@@ -1,5 +1,7 @@
-//! Something happens to one operation of a bundle, or to the bundle as a whole
-//! (docs/internals/protocol/bundles.md).
+//! Failures that hit a whole bundle or just one of its operations.
+//!
+//! An operation times out, is cancelled, panics or has a huge reply; the shared reply is lost; or
+//! the leader dies. See docs/internals/protocol/bundles.md.
 
 use std::time::Duration;
 
@@ -18,17 +20,16 @@ use simulator::{Flight, Party, Registers, WorldConfig, bundles};
 
 use crate::common::MS;
 
-/// The register whose writes panic.
+/// Writing to this register panics in `apply`.
 const FATAL: u64 = 13;
 
-/// The register whose operations panic before they are ordered.
+/// Operations on this register panic in `classify`, before they're ordered.
 const UNCLASSIFIED: u64 = 14;
 
-/// The register with which the state cannot be hashed.
+/// Once this register is set, `state_hash` panics.
 const UNHASHED: u64 = 15;
 
-/// Registers that panic after a write to [`FATAL`], and when they classify an operation on
-/// [`UNCLASSIFIED`] or hash a state that has [`UNHASHED`].
+/// Registers that panic on [`FATAL`], [`UNCLASSIFIED`] and [`UNHASHED`].
 #[derive(Default)]
 struct Fragile(Registers);
 
@@ -65,13 +66,13 @@ impl StateMachine for Fragile {
     }
 }
 
-/// Returns a cluster whose client puts up to eight operations into a bundle, because earlier ones
-/// have shared their replies.
+/// Returns a cluster whose client has seen enough shared replies to bundle up to eight operations.
 fn bundling(change: impl FnOnce(&mut WorldConfig)) -> Scenario {
     let setup = Scenario::cluster(3).with(|config| config.client.bundle_max = BUNDLE_MAX.into());
     let mut s = setup.with(change).of(Fragile::default);
     s.elect();
     s.run_for(1000 * MS);
+
     for (request, count) in [Add(0, 1), Get(0)]
         .into_iter()
         .flat_map(|request| [(request, 2), (request, 4)])
@@ -86,20 +87,20 @@ fn operations_in(flight: &Flight<'_>) -> usize {
     bundles::operations(flight.packet).count()
 }
 
-/// Counts the datagrams of this kind that have so many operations.
+/// Counts the datagrams of kind `what` that carry `count` operations.
 fn watch(s: &mut Scenario, what: &'static str, count: usize) -> Rule {
     s.watch(what)
         .which(move |flight| operations_in(flight) == count)
 }
 
-/// Waits for `count` operations, and returns their completions in the order of their submission.
+/// Waits for `count` operations, and returns their completions in submission order.
 fn ends(s: &mut Scenario, count: usize) -> Vec<Completion> {
     let mut ends = s.client(0).end(count);
     ends.sort_by_key(|end| end.ticket);
     ends
 }
 
-/// Like [`ends`], and returns the number in each reply.
+/// Like [`ends`], but returns the number in each reply.
 fn replies(s: &mut Scenario, count: usize) -> Vec<Option<u64>> {
     let value = |end: Completion| {
         if let Outcome::Ok(reply) = end.outcome {
@@ -111,7 +112,7 @@ fn replies(s: &mut Scenario, count: usize) -> Vec<Option<u64>> {
     ends(s, count).into_iter().map(value).collect()
 }
 
-/// Writes whose sum shows which of them have taken effect.
+/// Writes whose sum reveals which of them took effect.
 const WRITES: [Request; 4] = [Add(1, 1), Add(1, 10), Add(1, 100), Add(1, 1000)];
 
 #[test]
@@ -121,6 +122,7 @@ fn operations_of_one_turn_share_a_request_an_entry_and_a_reply() {
     let requests = watch(&mut s, "request", 4).to(leader);
     let answers = watch(&mut s, "response", 4);
     let last = s.last(leader);
+
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
     assert_eq!(
@@ -131,11 +133,12 @@ fn operations_of_one_turn_share_a_request_an_entry_and_a_reply() {
 
 #[test]
 fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
-    // The checkers call the service too, and report its panics.
+    // The checkers also call the service, and would report its panics.
     let mut s = bundling(|config| config.checks = false);
     let is_refused =
         |end: &Completion| matches!(end.outcome, Outcome::NotExecuted(NotExecuted::Refused(_)));
     let requests = watch(&mut s, "request", 4);
+
     s.client(0).begin_together([
         Add(UNCLASSIFIED, 1),
         Add(1, 1),
@@ -147,10 +150,12 @@ fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
         [true, false, true, false]
     );
     assert!(requests.hits() > 0);
+
     for request in [Get(UNCLASSIFIED), Add(UNCLASSIFIED, 1)] {
         s.client(0).begin(request);
         assert!(is_refused(&ends(&mut s, 1)[0]));
     }
+
     s.converge();
     for id in 1..=3 {
         assert_eq!(
@@ -162,7 +167,7 @@ fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
 
 #[test]
 fn a_panic_of_the_state_hash_ends_no_node() {
-    // The checkers call the service too, and report its panics.
+    // The checkers also call the service, and would report its panics.
     let mut s = bundling(|config| config.checks = false);
     s.add(UNHASHED, 1);
     s.run_for(1000 * MS);
@@ -178,18 +183,20 @@ fn one_operation_times_out_and_the_others_are_answered() {
             .hand_in(waited * MS, Class::Write, write.encode())
             .unwrap();
     }
+
     s.client_mut(0).drive();
     assert_eq!(
         s.client(0).end_within(601 * MS, 1)[0].outcome,
         Outcome::Unknown
     );
+
     s.stop(&lost);
     s.client(0).values(3);
     assert_eq!(s.get(1), 1110);
 }
 
-/// docs/internals/protocol/bundles.md [the client retransmits a write that its caller has
-/// cancelled, and it is executed after a later one]
+/// A cancelled write must not be retransmitted, or executed after a later write when a delayed copy
+/// of its bundle arrives.
 #[test]
 fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
     let mut s = bundling(|_| {});
@@ -203,9 +210,11 @@ fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
             .collect::<Vec<_>>(),
         [true, false, true, true]
     );
+
     // This write fences the cancelled one.
     assert_eq!(s.add(1, 0), 1101);
-    assert_eq!(held.hits(), 3, "each node has got the bundle once");
+    assert_eq!(held.hits(), 3, "each node was sent the bundle once");
+
     s.release(&held);
     s.run_for(10 * MS);
     assert_eq!(s.get(1), 1101);
@@ -224,6 +233,7 @@ fn only_the_operations_that_panic_are_skipped() {
                 Add(1, 1)
             }
         }));
+
         let skip = |position| move |node: &mut Node, now| node.skip_entry(now, index, position);
         for (earlier, &position) in fatal.iter().enumerate() {
             s.until("all services have panicked", |world| {
@@ -235,10 +245,11 @@ fn only_the_operations_that_panic_are_skipped() {
                         .is_some_and(|halt| halt.position == position)
                 })
             });
+
             s.run_for(10 * MS);
             let before = s.last(leader);
-            // Neither a late copy of an earlier command nor one for another operation decides
-            // anything.
+            // Neither a delayed copy of an earlier command nor a command for another operation has
+            // any effect.
             for other in (0..4).filter(|other| *other != position) {
                 assert_eq!(
                     s.cluster_mut().command(skip(other)).is_ok(),
@@ -246,10 +257,12 @@ fn only_the_operations_that_panic_are_skipped() {
                 );
             }
             assert_eq!(s.last(leader), before);
+
             s.repeat("the skip is accepted", |world| {
                 world.cluster_mut().command(skip(position)).map(Some)
             });
         }
+
         let mut sums = 1..;
         for (at, end) in (0..).zip(ends(&mut s, 4)) {
             match end.outcome {
@@ -259,7 +272,7 @@ fn only_the_operations_that_panic_are_skipped() {
                 Outcome::Ok(reply) if !fatal.contains(&at) => {
                     assert_eq!(decode_reply(&reply), sums.next())
                 }
-                other => panic!("operation {at} ends as {other:?}, and {fatal:?} panic"),
+                other => panic!("operation {at} completed as {other:?}; fatal: {fatal:?}"),
             }
         }
         s.converge();
@@ -271,6 +284,7 @@ fn a_huge_reply_goes_alone_and_the_others_share_a_packet() {
     let mut s = bundling(|_| {});
     let requests = watch(&mut s, "request", 4);
     let replies = watch(&mut s, "response", 3);
+
     s.client(0)
         .begin_together([Get(0), Get(40_000 << 32), Get(100 << 32), Get(0)]);
     let len = |end: Completion| {
@@ -293,6 +307,7 @@ fn a_lost_shared_answer_costs_one_repetition_and_no_second_effect() {
         .to(Party::Client(0))
         .which(|flight| operations_in(flight) == 4)
         .first(1);
+
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
     assert_eq!(
@@ -307,11 +322,13 @@ fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
     for micros in sample((0..200).step_by(10), 4) {
         let mut s = bundling(|_| {});
         let [leader, _, _] = s.cast();
+
         s.client(0).begin_together(WRITES);
         s.run_for(Duration::from_micros(micros));
         s.node_mut(leader).kill();
+
         s.client(0).values(4);
-        assert_eq!(s.get(1), 1111, "the leader has died after {micros} µs");
+        assert_eq!(s.get(1), 1111, "the leader died after {micros} µs");
         s.converge();
     }
 }
@@ -319,13 +336,15 @@ fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
 #[test]
 fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     let mut s = bundling(|config| {
-        (config.may_halt, config.node.durable) = (true, true);
+        config.may_halt = true;
+        config.node.durable = true;
         config.node.limits.retention.entries_max = 2;
     });
     let [leader, _, _] = s.cast();
     let index = s.last(leader) + 1;
     s.client(0)
         .begin_together([Add(1, 1), Add(FATAL, 1), Add(1, 1), Add(FATAL, 1)]);
+
     let halt_at = |s: &mut Scenario, position| {
         s.until("all services have panicked", |world| {
             let halt = |id| world.applier(id).and_then(|applier| applier.halt());
@@ -333,6 +352,7 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
         });
         s.run_for(1000 * MS);
     };
+
     halt_at(&mut s, 1);
     s.repeat("the skip is accepted", |world| {
         world
@@ -341,19 +361,26 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
             .map(Some)
     });
     s.run_for(1000 * MS);
+
     for _ in 0..2 {
-        (1..=3).for_each(|id| s.node_mut(id).kill());
-        (1..=3).for_each(|id| s.node_mut(id).start());
+        for id in 1..=3 {
+            s.node_mut(id).kill();
+        }
+        for id in 1..=3 {
+            s.node_mut(id).start();
+        }
         halt_at(&mut s, 3);
         assert!(s.nodes().stopped().is_empty());
     }
+
     s.repeat("the skip is accepted", |world| {
         world
             .cluster_mut()
             .command(|node, now| node.skip_entry(now, index, 3))
             .map(Some)
     });
-    // A node without a snapshot stops when it learns of the decision. One restart must be enough.
+
+    // A node without a snapshot stops when it learns of the skip. One restart must be enough.
     let mut restarted = Vec::new();
     for _ in 0..4 {
         s.run_for(1000 * MS);
@@ -363,13 +390,14 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
             s.node_mut(id).start();
         }
     }
+
     s.converge();
     assert!((1..=3).all(|id| s.applier(id).unwrap().halt().is_none()));
 }
 
-/// docs/internals/protocol/divergence.md#panics: the leader fills its window behind the entry. The
-/// followers have to take all of that, because the decision comes after it. All nodes then still
-/// need their first entries.
+/// The leader fills its window after the entry that panics. Followers must accept all of those
+/// entries, because the skip comes after them, and no node can drop its oldest entries yet. See
+/// docs/internals/protocol/divergence.md#panics.
 #[test]
 fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let mut s = bundling(|config| {
@@ -383,7 +411,9 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let write_large = |s: &mut Scenario| {
         let mut request = Add(1, 1).encode().to_vec();
         request.resize(8_000, 0);
-        (0..40).for_each(|_| _ = s.client_mut(0).submit(Class::Write, request.clone()));
+        for _ in 0..40 {
+            s.client_mut(0).submit(Class::Write, request.clone());
+        }
     };
     write_large(&mut s);
     s.client(0).values(40);

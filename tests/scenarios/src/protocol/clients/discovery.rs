@@ -1,6 +1,6 @@
-//! Clients follow their group when its members change
-//! (docs/internals/protocol/membership.md#membership,
-//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+//! Clients follow their group through membership changes.
+//!
+//! See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 
 use hovercraft_core::{Mode, NodeId};
 use lab::Scenario;
@@ -14,8 +14,8 @@ use simulator::registers::Request::{Add, Get};
 use crate::common::{MS, SECOND};
 use crate::protocol::operator::{Load, admit, group, lead, remove, settle};
 
-/// A cluster with two clients that know only the first three nodes. They send requests in the way
-/// that the mode requires.
+/// A cluster with two clients that know only the first three nodes, and route requests as `mode`
+/// requires.
 fn clients(mode: Mode, unicast: bool) -> Setup {
     group(3, 3).clients(2).with(|config| {
         config.unicast = unicast;
@@ -40,8 +40,8 @@ fn nodes(s: &Scenario, client: usize) -> Vec<NodeId> {
 
 const NEW: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
 
-/// All three nodes are replaced, one after the other, under load. No operation may fail, and each
-/// must take effect once.
+/// All three nodes that the clients know are replaced in turn, under load. Every operation must
+/// succeed and take effect exactly once.
 #[test]
 fn clients_follow_a_group_whose_nodes_are_all_replaced() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
@@ -53,6 +53,7 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
                 });
                 let mut s = setup.registers();
                 s.elect();
+
                 let mut load = Load::default();
                 for old in 1..=3 {
                     load.more(&mut s);
@@ -65,6 +66,7 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
                     load.more(&mut s);
                     load.rest(&mut s);
                 }
+
                 load.finish(&mut s);
                 settle(&mut s);
                 for client in 0..2 {
@@ -83,12 +85,12 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
 }
 
 /// A client that was idle while two of three nodes were replaced must find the group through the
-/// node that remains.
+/// remaining one.
 ///
-/// 1. Client 1 is idle while nodes 1 and 2 are replaced by 4 and 5. Node 4 leads.
-/// 2. Client 1 sends an operation. It knows only node 3 of the current members, which does not
-///    lead. In mode `raft` node 3 even ignores requests.
-/// 3. Node 3 must name the members, and the operation must succeed.
+/// 1. Client 1 is idle while nodes 1 and 2 are replaced by 4 and 5. Node 4 becomes the leader.
+/// 2. Client 1 sends an operation. The only current member it knows is node 3, a follower, which in
+///    `raft` mode even ignores requests.
+/// 3. Node 3 must report the members, and the operation must succeed.
 #[test]
 fn an_idle_client_finds_the_group_through_one_known_node() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
@@ -96,6 +98,7 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
         s.elect();
         assert_eq!(s.add(1, 1), 1);
         assert_eq!(s.client(1).value(Add(1, 1)), 2);
+
         for old in [1, 2] {
             admit(&mut s, old + 3);
             settle(&mut s);
@@ -109,6 +112,7 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
             [1, 2, 3].map(NodeId),
             "client 1 does not know the new nodes yet"
         );
+
         assert_eq!(s.client(1).value(Add(1, 1)), 5);
         s.run_for(500 * MS);
         assert_eq!(nodes(&s, 1), [3, 4, 5].map(NodeId));
@@ -117,9 +121,10 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
         assert_eq!(
             asked > 0,
             mode == Mode::Raft,
-            "only in mode raft does no node answer"
+            "requests go unanswered only in raft mode"
         );
-        // The client now knows the new members, so it needs no node that it was configured with.
+
+        // The client now knows the new members, so it no longer needs any of its configured nodes.
         admit(&mut s, 6);
         settle(&mut s);
         remove(&mut s, 3);
@@ -128,7 +133,7 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
     }
 }
 
-/// A client learns of a newer epoch from a node that dies before it can name the members. The
+/// A client learns of a newer epoch from a node that dies before it can report the members, so the
 /// client must ask another node.
 #[test]
 fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
@@ -136,7 +141,8 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     s.elect();
     s.add(1, 1);
     lead(&mut s, 1);
-    let questions = s
+
+    let queries = s
         .hold("request")
         .from(Party::Client(0))
         .to(Party::Node(1))
@@ -145,10 +151,8 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     settle(&mut s);
     s.add(1, 1);
     s.run_for(MS);
-    assert!(
-        questions.hits() > 0,
-        "node 1 is asked, but does not receive the question"
-    );
+    assert!(queries.hits() > 0, "the query to node 1 is held");
+
     s.node_mut(1).kill();
     s.until_another_leads(1);
     assert_eq!(s.add(1, 1), 3);
@@ -160,8 +164,8 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     );
 }
 
-/// A node that starts from a snapshot has not executed the entries that changed the membership. Its
-/// replies must name the current epoch all the same, after it joined and after a restart.
+/// A node that starts from a snapshot never executed the membership entries. Its replies must still
+/// carry the current epoch, both after joining and after a restart.
 #[test]
 fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     let setup = clients(Mode::Hovercraft, true).with(|config| {
@@ -173,13 +177,16 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     s.elect();
     admit(&mut s, 4);
     settle(&mut s);
+
     for register in 0..300 {
         s.add(1000 + register, 1);
     }
     s.converge();
+
     admit(&mut s, 5);
     settle(&mut s);
     s.converge();
+
     let epoch = s.nodes().members().expect("there is a leader").epoch;
     let named = |s: &Scenario, id| {
         let world: &World = s;
@@ -195,6 +202,7 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
         Some((epoch, true)),
         "after it joined from a snapshot"
     );
+
     for register in 0..100 {
         s.add(1000 + register, 1);
     }

@@ -1,5 +1,6 @@
-//! Clients that introduce themselves, and refusals that outlast a change of the version
-//! (docs/internals/protocol/sessions.md).
+//! Clients of another service or version connect, and refusals are delayed across an upgrade.
+//!
+//! See docs/internals/protocol/sessions.md.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,7 +17,8 @@ use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{Nat, Program, client_address, request_address};
 
-/// Declares a version of a sum. `Add` changes it, and `Preview` only returns the result.
+/// Declares one version of a service that keeps a sum. `Add` changes the sum, and `Preview` only
+/// returns the result.
 macro_rules! version {
     ($module:ident, $version:expr, [$($variant:ident),*], $migration:expr) => {
         mod $module {
@@ -59,7 +61,7 @@ macro_rules! version {
     };
 }
 
-// The bytes of each version's read are a write of the other one.
+// Each version's read has the same encoding as the other version's write.
 version!(old, 1, [Add, Preview], None);
 version!(
     new,
@@ -76,7 +78,7 @@ fn of_another_service() -> ClientHello {
     ClientHello::default().named("another")
 }
 
-/// Starts three nodes with the old program, and a client of `S`.
+/// Starts three nodes with the old build, and a client of `S`.
 fn old_cluster_for<S: Service>() -> Scenario {
     let programs = vec![
         Program::new(Typed::<old::Sum>::default),
@@ -87,7 +89,8 @@ fn old_cluster_for<S: Service>() -> Scenario {
         3,
     );
     let setup = setup.with(|config| {
-        (config.node.durable, config.client.timeout) = (true, Duration::from_secs(60))
+        config.node.durable = true;
+        config.client.timeout = Duration::from_secs(60);
     });
     let mut s = setup.of_programs(programs);
     s.elect();
@@ -120,8 +123,7 @@ fn reason(outcome: Outcome) -> String {
     reason
 }
 
-/// docs/internals/protocol/sessions.md [the bytes of a request for another service decode as a
-/// valid `Add`, and are executed]
+/// A request for another service happens to decode as a valid `Add`. It must not be executed.
 #[test]
 fn a_client_of_another_service_is_refused_in_every_mode() {
     for (mode, nodes) in [
@@ -135,6 +137,7 @@ fn a_client_of_another_service_is_refused_in_every_mode() {
         if mode != Mode::Unreplicated {
             s.elect();
         }
+
         for request in [Add(1, 5), Get(1)] {
             let reason = reason(s.client(0).call(request));
             assert!(
@@ -142,6 +145,7 @@ fn a_client_of_another_service_is_refused_in_every_mode() {
                 "{mode:?}: {reason}"
             );
         }
+
         assert!(
             s.running()
                 .iter()
@@ -150,23 +154,27 @@ fn a_client_of_another_service_is_refused_in_every_mode() {
     }
 }
 
-/// The followers have to fetch the ClientHello, or get it with the entry.
+/// The ClientHello exceeds the request limit, and followers must either fetch it or receive it with
+/// the entry.
 #[test]
 fn a_client_hello_is_carried_whatever_the_limit_on_requests_is() {
     let long = ClientHello::default().named(&"n".repeat(48_000));
     for mode in [Mode::Hovercraft, Mode::Raft] {
-        let setup = cluster_for(&long, 3)
-            .with(|config| (config.node.mode, config.node.limits.request_max) = (mode, 100));
+        let setup = cluster_for(&long, 3).with(|config| {
+            config.node.mode = mode;
+            config.node.limits.request_max = 100;
+        });
         let mut s = setup.registers();
         let leader = s.elect();
+
         s.lose("request").not_to(leader);
         reason(s.client(0).call(Add(1, 5)));
         s.converge();
     }
 }
 
-/// docs/internals/protocol/networks.md#clients-behind-nat: each node hears another port, so each
-/// copy of the ClientHello has its own identity.
+/// Each node sees a different source port, so each copy of the ClientHello has its own identity.
+/// See docs/internals/protocol/networks.md#clients-behind-nat.
 #[test]
 fn a_client_behind_a_symmetric_nat_opens_one_session() {
     let mut s = cluster_for(&ClientHello::default().named("service"), 3)
@@ -175,10 +183,12 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
         .registers();
     s.elect();
     s.run_for(Duration::from_millis(300));
+
     for client in 0..6 {
         s.network_mut().set_nat(client, Some(Nat::Symmetric));
         assert_eq!(s.client(client).value(Add(1, 1)), client as u64 + 1);
     }
+
     s.run_for(Duration::from_millis(500));
     assert!(
         s.clients()
@@ -188,21 +198,24 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
     assert_eq!(s.applier(1).expect("it runs").counters().sessions_opened, 6);
 }
 
-/// docs/internals/protocol/sessions.md [a refusal is delayed, the version changes, the
-/// retransmission is executed, and the caller tries again]
+/// A refusal is delayed while the version changes. If the retransmission were now executed, a
+/// caller that retries after the refusal would apply its write twice.
 #[test]
 fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
+
     let refusals = s.hold("response").to(Party::Client(0));
     s.client(0)
         .begin((Class::Write, encode(&new::Request::Add(5))));
-    s.until("the refusal is on its way", |_| refusals.hits() > 0);
+    s.until("the refusal is in flight", |_| refusals.hits() > 0);
+
     upgrade(&mut s);
     let before = refusals.hits();
     s.until("retransmissions are answered", |_| {
         refusals.hits() > before + 1
     });
+
     s.release(&refusals);
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
     assert_eq!(
@@ -212,13 +225,14 @@ fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     );
 }
 
-/// A follower answers a retransmission to itself alone, and executes it again if its entry is a
-/// read.
+/// A follower answers a retransmission that only it receives, and re-executes it if the entry is a
+/// read. The reply must still be the original refusal.
 #[test]
 fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
     s.run_for(Duration::from_millis(10));
+
     let request = Rc::new(Cell::new(None));
     let sent = Rc::clone(&request);
     let losing = s.network_mut().lose_when(move |flight| {
@@ -227,12 +241,15 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
         }
         flight.to == Party::Client(0)
     });
+
     s.client(0)
         .begin((Class::Write, encode(&new::Request::Add(5))));
     s.run_for(Duration::from_millis(10));
+
     s.lose("request").from(Party::Client(0));
     upgrade(&mut s);
     s.run_for(Duration::from_millis(10));
+
     s.network_mut().remove_rule(losing);
     let [_, follower, _] = s.cast();
     s.network_mut().send_raw(
@@ -243,8 +260,7 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
 }
 
-/// docs/internals/protocol/sessions.md [after a migration, the bytes of an old client's read are a
-/// write]
+/// After the migration, an old client's read would decode as a write.
 #[test]
 fn an_old_client_is_refused_after_a_migration() {
     let mut s = old_cluster_for::<old::Sum>();
@@ -252,6 +268,7 @@ fn an_old_client_is_refused_after_a_migration() {
         call(&mut s, &old::Request::Add(1)),
         Outcome::Ok(encode(&1_u64))
     );
+
     upgrade(&mut s);
     assert!(reason(call(&mut s, &old::Request::Preview(5))).contains("version 2"));
     s.converge();
@@ -267,7 +284,7 @@ fn a_direct_read_of_a_client_of_another_service_is_refused_in_the_log() {
     assert!((1..=3).any(|id| s.counters(id).direct_reads_received > 0));
 }
 
-/// A service that takes every request for a read, and refuses it.
+/// Classifies every request as a read, and refuses it.
 struct Picky;
 
 impl StateMachine for Picky {
@@ -296,9 +313,11 @@ fn only_an_entry_refuses_a_read() {
         .with(|config| config.client.direct_reads = true)
         .of(|| Picky);
     let leader = s.elect();
+
     s.client(0).begin((Class::Read, "?"));
     let done = s.client(0).end(1).remove(0);
     assert!((1..=3).any(|id| s.counters(id).direct_reads_received > 0));
+
     let log = s.node(leader).expect("it runs").consensus().log();
     assert_eq!(
         done.entry_index

@@ -1,6 +1,7 @@
-//! Clients that have proved themselves with a key (docs/internals/protocol/keys.md). The process
-//! that opens a sealed packet puts the number and the rights of the key into its header. Here the
-//! test does so.
+//! Clients that authenticate with a key.
+//!
+//! In production, the process that opens a sealed packet writes the key's number and permissions
+//! into the header. Here the tests do that themselves. See docs/internals/protocol/keys.md.
 
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, Query, RefusalReason};
 use hovercraft_core::service::{Typed, decode, encode, with_key};
@@ -18,7 +19,7 @@ use crate::common::{MS, US};
 
 const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
 
-/// A client that writes its own packets.
+/// A client that builds its own packets.
 struct Client {
     at: Address,
     key: ClientKey,
@@ -27,7 +28,6 @@ struct Client {
 }
 
 impl Client {
-    /// Opens a session with a key.
     fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self {
@@ -42,7 +42,7 @@ impl Client {
         client.session = reply
             .extensions
             .session
-            .expect("the reply names the session")
+            .expect("the reply carries the session")
             .client;
         client
     }
@@ -79,7 +79,7 @@ impl Client {
     }
 
     fn request(&mut self, client: u64, seq: u64, body: &[u8]) -> bytes::Bytes {
-        // In a request for a session, the last field is the expiry time.
+        // When opening a session, the last field is the expiry time.
         let session = Some(Session {
             client,
             seq,
@@ -122,16 +122,19 @@ impl Client {
                 assert_eq!(
                     key,
                     Some(self.key.number),
-                    "every reply names the key for which it is to be sealed"
+                    "every reply carries the key to seal it with"
                 );
-                (message.rid == self.rid && message.kind == MessageType::Response)
-                    .then_some(message)
+                if message.rid == self.rid && message.kind == MessageType::Response {
+                    Some(message)
+                } else {
+                    None
+                }
             });
         replies.next()
     }
 }
 
-/// The reply of the service, or why there is none.
+/// Returns the service's reply, or the status that replaced it, or `Err(None)` if nothing arrived.
 fn value(reply: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
     let reply = reply.ok_or(None)?;
     match reply.extensions.status {
@@ -140,7 +143,7 @@ fn value(reply: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
     }
 }
 
-/// Ids of sessions are log indexes and seqs count from 1, so anyone can guess them.
+/// Session ids are log indexes and seqs count from 1, so anyone can guess them.
 #[test]
 fn a_client_cannot_use_the_session_of_another() {
     let mut s = Scenario::cluster(3).registers();
@@ -149,11 +152,13 @@ fn a_client_cannot_use_the_session_of_another() {
     let mut thief = Client::open(&mut s, 2, ALL);
     let add = |amount| Add(1, amount).encode();
     assert_eq!(value(victim.ask(&mut s, victim.session, 1, &add(5))), Ok(5));
-    // The thief repeats the victim's request, and then sends the next one before the victim does.
+
+    // The thief replays the victim's request, then sends the next one before the victim does.
     for (seq, amount) in [(1, 5), (2, 1)] {
         let stolen = thief.ask(&mut s, victim.session, seq, &add(amount));
         assert_eq!(value(stolen), Err(Some(ReplyStatus::Expired)), "seq {seq}");
     }
+
     assert_eq!(value(victim.ask(&mut s, victim.session, 2, &add(1))), Ok(6));
     assert_eq!(
         value(thief.ask(&mut s, thief.session, 1, &Get(1).encode())),
@@ -190,6 +195,7 @@ fn a_key_without_that_right_cannot_write() {
         value(reader.ask(&mut s, reader.session, 1, &Get(1).encode())),
         Ok(0)
     );
+
     let refused = reader.ask(&mut s, reader.session, 2, &Add(1, 1).encode());
     assert_eq!(value(refused), Err(Some(ReplyStatus::Refused)));
     assert_eq!(
@@ -204,6 +210,7 @@ fn a_key_without_that_right_cannot_operate_the_group() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
+
     let remove = AdminCommand::Remove(other.into());
     let seen = s.node(leader).unwrap().members_report().precondition();
     for command in [
@@ -215,10 +222,14 @@ fn a_key_without_that_right_cannot_operate_the_group() {
             .admin(&mut s, leader, &command)
             .expect("the node answers");
         let reply = AdminReply::decode(&answer.body);
-        let is_forbidden = matches!(&reply, Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden);
+        let is_forbidden = matches!(
+            &reply,
+            Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden
+        );
         assert!(is_forbidden, "{command:?}: {reply:?}");
     }
-    // Every client needs the members.
+
+    // Every client needs to be able to query the members.
     let members = client
         .admin(&mut s, leader, &Query::Members.encode())
         .expect("the node answers");
@@ -226,6 +237,7 @@ fn a_key_without_that_right_cannot_operate_the_group() {
         MembersReport::decode(&members.body).map(|report| report.membership.members.len()),
         Some(3)
     );
+
     let mut operator = Client::open(&mut s, 2, ALL);
     let answer = operator
         .command(&mut s, leader, &remove)
@@ -241,16 +253,19 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, g] = s.cast();
     let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
-    // This request waits at the followers, and reaches a leader only behind the revocation.
+
+    // This request waits at the followers, and only reaches a leader after the revocation.
     let waiting = revoked.request(0, 78, b"");
-    [f, g].into_iter().for_each(|node| {
+    for node in [f, g] {
         s.network_mut()
-            .send_raw(revoked.at, request_address(node), waiting.clone())
-    });
+            .send_raw(revoked.at, request_address(node), waiting.clone());
+    }
+
     operator.command(&mut s, leader, &AdminCommand::Revoke(2));
     s.node_mut(leader).kill();
     let leader = s.until_another_leads(leader);
     s.run_for(100 * MS);
+
     let undo = AdminCommand::Reinstate(2);
     revoked.command(&mut s, leader, &undo);
     assert_eq!(
@@ -263,6 +278,7 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
             .iter()
             .all(|node| s.applier(*node).unwrap().sessions().len() == 1)
     );
+
     operator.command(&mut s, leader, &undo);
     assert_eq!(
         value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())),
@@ -280,6 +296,7 @@ fn a_greedy_client_delays_only_itself() {
     let mut s = Scenario::cluster(3).with(narrow).registers();
     let leader = s.elect();
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+
     let stalled = s.hold("append_ack");
     for seq in 1..=1000 {
         s.network_mut().send_raw_to_group(
@@ -289,21 +306,23 @@ fn a_greedy_client_delays_only_itself() {
         s.run_for(2 * US);
     }
     assert!(s.counters(leader).requests_refused_full > 0);
+
     assert!(
         modest
             .ask(&mut s, modest.session, 1, &Get(1).encode())
             .is_none()
     );
+
     s.release(&stalled);
     s.run_for(20 * MS);
-    let before = value(modest.answer(&mut s)).expect("the unordered set had room");
+    let before = value(modest.answer(&mut s)).expect("the unordered set had capacity");
     assert!(
         before <= 10,
         "{before} writes of the greedy client came first"
     );
 }
 
-/// A session whose keep-alives wait too long expires, and its client loses its locks.
+/// If its keep-alives wait too long, a session expires and its client loses its locks.
 #[test]
 fn a_flood_of_session_updates_delays_no_other_client() {
     let mut s = Scenario::cluster(3)
@@ -311,6 +330,7 @@ fn a_flood_of_session_updates_delays_no_other_client() {
         .registers();
     let leader = s.elect();
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+
     let stalled = s.hold("append_ack");
     let keep_alive = [0; 9];
     for session in 100..3000 {
@@ -321,8 +341,10 @@ fn a_flood_of_session_updates_delays_no_other_client() {
         );
         s.run_for(US);
     }
+
     modest.ask(&mut s, modest.session, 0, &keep_alive);
     let last = s.last(leader);
+
     s.release(&stalled);
     s.run_for(50 * MS);
     let index = modest
@@ -334,7 +356,7 @@ fn a_flood_of_session_updates_delays_no_other_client() {
     );
 }
 
-/// Requests that reach only followers make the leader seem deaf.
+/// Requests that reach only followers make the leader look deaf.
 #[test]
 fn one_client_cannot_change_the_leader() {
     for (numbers, is_believed) in [
@@ -350,6 +372,7 @@ fn one_client_cannot_change_the_leader() {
             .iter()
             .map(|number| Client::open(&mut s, *number, 0))
             .collect();
+
         for seq in 1..300 {
             for client in &mut clients {
                 s.network_mut().send_raw(
@@ -360,23 +383,25 @@ fn one_client_cannot_change_the_leader() {
             }
             s.run_for(5 * MS);
         }
+
         assert!(s.counters(leader).requests_ordered_by_forward_ids > 16);
         assert_eq!(s.leader() != Some(leader), is_believed, "{numbers:?}");
     }
 }
 
-/// docs/internals/protocol/loss.md#missing-body Without the rule: two clients send only to
-/// followers, and each new leader hands over at once.
+/// Two clients send only to followers. Without backoff, each new leader would transfer leadership
+/// immediately. See docs/internals/protocol/loss.md#missing-body.
 #[test]
 fn two_clients_change_the_leader_ever_more_rarely() {
     let window = 50 * MS;
     let cluster = Scenario::cluster(3).with(|config| {
-        (config.node.digest_key, config.node.timing.deaf_window) =
-            (DigestKey::new([7; 16]), window);
+        config.node.digest_key = DigestKey::new([7; 16]);
+        config.node.timing.deaf_window = window;
     });
     let mut s = cluster.registers();
     let mut leader = s.elect();
     let mut clients = [2, 3].map(|number| Client::open(&mut s, number, 0));
+
     let mut changes = Vec::new();
     for seq in 1..3_000 {
         for client in &mut clients {
@@ -390,6 +415,7 @@ fn two_clients_change_the_leader_ever_more_rarely() {
             changes.push(s.now());
         }
     }
+
     let pauses: Vec<_> = changes
         .windows(2)
         .map(|two| two[1].since(two[0]).div_duration_f64(window) as u32)
@@ -406,6 +432,7 @@ fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
     let mut s = Scenario::cluster(3).registers();
     let leader = s.elect();
     let mut client = Client::open(&mut s, 2, ALL);
+
     for node in 1..=3 {
         s.network_mut().send_raw(
             client.at,
@@ -414,6 +441,7 @@ fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
         );
     }
     s.run_for(200 * MS);
+
     assert_eq!(
         value(client.ask(&mut s, client.session, 2, &Get(1).encode())),
         Ok(leader.into())

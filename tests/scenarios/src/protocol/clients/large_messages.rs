@@ -1,5 +1,6 @@
-//! Requests and replies of many packets, on links that are narrow or lose some
-//! (docs/internals/protocol/wire.md#multi-packet-messages).
+//! Multi-packet requests and replies on slow or lossy links.
+//!
+//! See docs/internals/protocol/wire.md#multi-packet-messages.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,15 +11,17 @@ use simulator::{NetworkConfig, Party};
 
 use crate::common::SECOND;
 
-/// Returns clients on links of 20 Mbit/s, whose queues hold 160 ms.
+/// Puts the clients on 20 Mbit/s links with 160 ms of queue.
 fn narrow(clients: usize) -> Setup {
     let mut setup = Setup::new(1, clients, Duration::ZERO);
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
-    (setup.world.node.limits.reply_max, setup.world.checks) = (1 << 20, true);
+    setup.world.network.bandwidth = Some(20_000_000);
+    setup.world.network.queue_max = 400_000;
+    setup.world.node.limits.reply_max = 1 << 20;
+    setup.world.checks = true;
     setup
 }
 
-/// Offers the load of `setup` for a time.
+/// Offers the load for `time`, and asserts that it causes no violation or election.
 fn run(experiment: &mut Experiment, setup: &Setup, pace: Pace, time: Duration) -> Measurement {
     let span = experiment.offer(&[setup.flow(pace)], time);
     assert_eq!(
@@ -40,10 +43,8 @@ fn sum(experiment: &Experiment, counter: fn(&ClientCounters) -> u64) -> u64 {
         .sum()
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages [a reply that is longer than the queue of
-/// a link is repeated without end]
-///
-/// The replies fill most of the link, and another client's short requests stay fast.
+/// A reply that is larger than the link's queue must not be retransmitted forever. Such replies
+/// should use most of the link, while another client's small requests stay fast.
 #[test]
 fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     let setup = narrow(2);
@@ -58,6 +59,7 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
         class: Class::Read,
         ..setup.flow(Pace::Rate(200.0))
     };
+
     let mut experiment = Experiment::new(&setup);
     let span = experiment.offer(&[long, short], 3 * SECOND);
     let [long, short] = [0, 1].map(|flow| experiment.measure(&span, flow));
@@ -67,8 +69,7 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     );
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages: a read is not executed again for a lost
-/// packet of its reply. Hardly any reply arrives whole.
+/// Hardly any reply arrives intact, but a lost packet must not cause the read to be executed again.
 #[test]
 fn only_the_lost_packets_of_a_reply_are_sent_again() {
     let setup = Setup {
@@ -84,6 +85,7 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
             loss: 0.02,
             ..setup.world.network
         });
+
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let received = sum(&experiment, |counters| counters.packets_received);
     assert!(
@@ -92,8 +94,7 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
     );
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages: the node that has begun a reply is gone,
-/// and the client gets the reply from another one.
+/// The node that started a reply goes silent, so the client must get the reply from another node.
 #[test]
 fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     let setup = Setup {
@@ -102,6 +103,7 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
         ..narrow(1)
     };
     let mut experiment = Experiment::new(&setup);
+
     let first = Cell::new(None);
     experiment
         .world_mut()
@@ -115,6 +117,7 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
             }
             is_from_first && sent >= 40
         });
+
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), SECOND);
     assert!(
         measured.answered() > 0 && sum(&experiment, |counters| counters.pulls_retransmitted) > 0,
@@ -122,10 +125,8 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     );
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages [copies of requests that only wait keep a
-/// link full, at 80 % load]
-///
-/// Each client has measured its round trip with a short request, and so times out early.
+/// At 80% load, retransmissions of requests that are merely queued could saturate the link. Each
+/// client has measured its round trip with a small request, so it times out early.
 #[test]
 fn long_requests_that_wait_on_a_link_are_not_repeated() {
     let mut setup = Setup {
@@ -138,8 +139,7 @@ fn long_requests_that_wait_on_a_link_are_not_repeated() {
     assert!(measured.goodput() > 230.0, "{measured}");
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages: the nodes name the packets that they
-/// lack, and the client repeats only those.
+/// Nodes report which packets are missing, and the client retransmits only those.
 #[test]
 fn only_the_lost_packets_of_a_request_are_sent_again() {
     let setup = Setup {
@@ -154,6 +154,7 @@ fn only_the_lost_packets_of_a_request_are_sent_again() {
             loss: 0.01,
             ..setup.world.network
         });
+
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let sent = sum(&experiment, |counters| counters.packets_sent);
     assert!(
@@ -162,10 +163,9 @@ fn only_the_lost_packets_of_a_request_are_sent_again() {
     );
 }
 
-/// docs/internals/protocol/loss.md#missing-body [at 5 % loss, one of ten replies with a body of 60
-/// kB arrives whole]
-///
-/// No follower hears the client, and every 31st packet between the nodes is lost.
+/// No follower hears the client, and every 31st packet between nodes is lost, so a fetch never
+/// arrives intact. Even with random loss of 5%, only one in ten 60 kB bodies would. See
+/// docs/internals/protocol/loss.md#missing-body.
 #[test]
 fn a_long_body_is_fetched_although_one_of_its_packets_is_always_lost() {
     let setup = Setup {
@@ -174,6 +174,7 @@ fn a_long_body_is_fetched_although_one_of_its_packets_is_always_lost() {
     };
     let mut experiment = Experiment::new(&setup);
     let leader = Party::Node(experiment.world_mut().elect());
+
     let mut packets = [0; 4];
     experiment
         .world_mut()
@@ -186,6 +187,7 @@ fn a_long_body_is_fetched_although_one_of_its_packets_is_always_lost() {
             Party::Node(_) => flight.to != leader && flight.what == "request",
             _ => false,
         });
+
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), SECOND);
     assert!(measured.answered() >= 5, "{measured}");
 }

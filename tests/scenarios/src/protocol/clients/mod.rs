@@ -1,4 +1,4 @@
-//! What clients are promised, although requests and replies are lost, late or repeated.
+//! The guarantees that clients get even when requests and replies are lost, delayed or duplicated.
 
 mod bundles;
 mod discovery;

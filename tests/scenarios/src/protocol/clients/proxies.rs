@@ -1,4 +1,4 @@
-//! Clients that act for callers in other programs, as `hovercraft http` does.
+//! Clients that act on behalf of other applications, as `hovercraft http` does.
 
 use hovercraft_core::service::{Typed, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
@@ -9,7 +9,7 @@ use simulator::World;
 
 use crate::common::MS;
 
-/// A service that records its clients and the ends of their sessions.
+/// Records its clients and how their sessions ended.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Visitors {
     writes: u64,
@@ -17,11 +17,11 @@ pub(super) struct Visitors {
     ended: Vec<SessionEnd>,
 }
 
-/// The number of writes so far, and the client of the request.
+/// The number of writes so far, and the requesting client.
 pub(super) type Seen = (u64, Option<ClientId>);
 
 impl Service for Visitors {
-    /// Whether the request writes.
+    /// `true` for a write.
     type Request = bool;
     type Reply = Seen;
     type Event = ();
@@ -65,16 +65,15 @@ fn answer(s: &mut Scenario, client: usize) -> Seen {
 #[test]
 fn an_anonymous_request_has_no_client_and_is_executed_once() {
     let setup = Scenario::cluster(3).with(|config| {
-        (
-            config.client.acts_for,
-            config.client.direct_reads,
-            config.node.durable,
-        ) = (ActsFor::Anyone, true, true);
+        config.client.acts_for = ActsFor::Anyone;
+        config.client.direct_reads = true;
+        config.node.durable = true;
     });
     let mut s = setup.of(Typed::<Visitors>::default);
     s.elect();
     submit(&mut s, 0, Class::Read);
     assert_eq!(answer(&mut s, 0), (0, None));
+
     let rule = s.lose("response");
     submit(&mut s, 0, Class::Write);
     s.run_for(300 * MS);
@@ -82,20 +81,26 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
         assert!(s.node_mut(id).take_snapshot());
     }
     s.run_for(300 * MS);
-    (1..=3).for_each(|id| s.node_mut(id).kill());
-    (1..=3).for_each(|id| s.node_mut(id).start());
+    for id in 1..=3 {
+        s.node_mut(id).kill();
+    }
+    for id in 1..=3 {
+        s.node_mut(id).start();
+    }
     s.stop(&rule);
     assert_eq!(answer(&mut s, 0), (1, None));
+
     for class in [Class::Write, Class::Read] {
         submit(&mut s, 0, class);
         assert_eq!(answer(&mut s, 0), (2, None));
     }
+
     s.client_mut(0).close();
     s.run_for(100 * MS);
     let visitors = &s.service::<Typed<Visitors>>(1).0;
     assert!(
         visitors.opened.is_empty() && visitors.ended.is_empty(),
-        "the service hears nothing of the session"
+        "the service is never told about the session"
     );
 }
 
@@ -109,6 +114,7 @@ fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
         submit(&mut s, client, Class::Write);
         assert!(answer(&mut s, client).1.is_some());
     }
+
     s.client_mut(0).abandon();
     s.run_for(100 * MS);
     s.client_mut(1).close();

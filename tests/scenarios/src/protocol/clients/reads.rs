@@ -1,5 +1,6 @@
-//! Direct reads: linearizable reads without a log entry
-//! (docs/internals/protocol/normal-case.md#direct-reads).
+//! Direct reads, which are linearizable without a log entry.
+//!
+//! See docs/internals/protocol/normal-case.md#direct-reads.
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
@@ -14,15 +15,14 @@ use simulator::{Party, World};
 
 use crate::common::{MS, SECOND, US};
 
-/// A cluster whose two clients distribute direct reads over the nodes.
+/// A cluster whose two clients spread direct reads across the nodes.
 fn cluster(nodes: u16) -> Setup {
     Scenario::cluster(nodes)
         .clients(2)
         .with(|config| config.client.direct_reads = true)
 }
 
-/// A durable cluster whose clients behave like the shipped ones: they send a single read to all
-/// nodes.
+/// A durable cluster whose clients send an unbatched read to all nodes, as the real clients do.
 fn durable(nodes: u16) -> Setup {
     cluster(nodes)
         .durable()
@@ -64,7 +64,7 @@ fn a_single_read_in_memory_takes_the_shorter_path_through_the_log() {
     assert_eq!(s.total(|counters| counters.direct_reads_received), 0);
 }
 
-/// No entry frees their slots, so the applier must report the reads.
+/// The applier must report finished reads, because there is no entry to free their slots.
 #[test]
 fn a_hundred_thousand_reads_need_no_write() {
     let mut s = cluster(3)
@@ -82,8 +82,8 @@ fn a_hundred_thousand_reads_need_no_write() {
     assert_eq!(s.total(|counters| counters.direct_reads_dropped_full), 0);
 }
 
-/// docs/internals/protocol/normal-case.md#direct-reads [a follower answers a write before the
-/// leader knows that it is committed]
+/// A follower answers a write before the leader knows that it's committed. Later reads must still
+/// see it.
 #[test]
 fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
     let mut s = cluster(3).registers();
@@ -103,8 +103,8 @@ fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
     assert_eq!(s.client(1).values(12), [11; 12]);
 }
 
-/// docs/internals/protocol/normal-case.md#direct-reads [the confirmations of an earlier round reach
-/// a deposed leader]
+/// Delayed confirmations from an earlier round reach a deposed leader, and must not let it answer a
+/// new read.
 #[test]
 fn a_late_confirmation_does_not_count_for_a_later_read() {
     let mut s = durable(3)
@@ -125,7 +125,7 @@ fn a_late_confirmation_does_not_count_for_a_later_read() {
     s.until_another_leads(old);
     s.client(0).value(Set(1, 11));
 
-    // The old leader gets the read first, and the new leader's reply is the last to arrive.
+    // The old leader receives the read first, and the new leader's reply arrives last.
     let replies = s.hold("response").not_from(old);
     s.client(0).begin(Get(1));
     s.run_for(MS);
@@ -136,7 +136,9 @@ fn a_late_confirmation_does_not_count_for_a_later_read() {
     assert_eq!(s.counters(old).direct_reads_received, 3);
     s.release(&replies);
     assert_eq!(s.client(0).values(1), [11]);
-    news.iter().for_each(|rule| s.stop(rule));
+    for rule in &news {
+        s.stop(rule);
+    }
 }
 
 #[test]
@@ -154,8 +156,10 @@ fn a_confirmation_does_not_wait_for_the_disk() {
 
 const DEADLINE: Instant = Instant::from_nanos(2_000_000_000);
 
-/// A service with one timer. A read of `time` returns the log time, one of `deadline` whether
-/// [`DEADLINE`] has passed, and any other read whether the timer has fired.
+/// A service with one timer.
+///
+/// Reading `time` returns the log time, and `deadline` returns whether [`DEADLINE`] has passed. Any
+/// other read returns whether the timer has fired.
 #[derive(Default)]
 struct Alarm {
     has_rung: bool,
@@ -240,8 +244,8 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
     assert_eq!(s.counters(leader).direct_reads_postponed, postponed + 1);
 }
 
-/// The leader proposes a tick entry only for timers that it knows, and it has not executed this
-/// one.
+/// The leader only proposes tick entries for timers that it knows about, and it hasn't yet executed
+/// the write that sets this one.
 #[test]
 fn a_read_waits_for_a_timer_that_was_due_before_it() {
     let mut s = cluster(3)
@@ -268,14 +272,16 @@ fn nodes_share_direct_reads_and_the_log_does_not_grow() {
     assert_eq!(s.client(0).value(Set(1, 10)), 0);
     s.client(1).value(Get(1));
     let before = s.last(leader);
+
     for _ in 0..10 {
         s.client(1).begin_many(48, Get(1));
         assert_eq!(s.client(1).values(48), [10; 48]);
     }
+
     assert_eq!(s.last(leader), before);
     for id in 1..=3 {
         let counters = s.counters(id);
-        // The shares follow the times of the replies, which vary a little.
+        // The shares depend on response times, which vary a little.
         assert!(
             (130..=190).contains(&counters.direct_reads_received),
             "n{id}: {}",
@@ -285,36 +291,38 @@ fn nodes_share_direct_reads_and_the_log_does_not_grow() {
     s.converge();
 }
 
-/// A direct read must see every write acknowledged before it, whichever node it is sent to, and
-/// however far behind that node is.
+/// A direct read must see every write acknowledged before it, no matter how far its node lags.
 #[test]
 fn a_direct_read_waits_until_its_node_has_caught_up() {
     let mut s = cluster(3).registers();
     let [_, n2, n3] = s.cast();
     s.client(1).value(Get(1));
+
     let appends: Vec<Rule> = [n2, n3].map(|id| s.hold("append").to(id).every(3)).into();
     for value in 1..=20 {
         s.client(0).value(Set(1, value));
         s.client(1).begin_many(24, Get(1));
         assert_eq!(s.client(1).values(24), [value; 24]);
     }
-    appends.iter().for_each(|rule| s.release(rule));
+    for rule in &appends {
+        s.release(rule);
+    }
     s.converge();
 }
 
-/// docs/internals/protocol/normal-case.md#direct-reads [a deposed leader is asked for a read index]
+/// A deposed leader is asked for a read index, and another leader's entry ends up at that index.
 ///
 /// 1. The old leader and node 2 pause. Acknowledgements for the old leader wait in its socket.
 /// 2. Another leader is elected and commits writes.
 /// 3. Client 1 starts reads. Some go to the two paused nodes.
-/// 4. Both nodes continue, and do not hear the new leader at first. The old leader still believes
-///    that it leads, and node 2 asks it for a read index.
+/// 4. Both nodes resume, but don't hear the new leader at first. The old leader still believes that
+///    it leads, and node 2 asks it for a read index.
 /// 5. All reads must return the latest write.
 #[test]
 fn no_read_uses_a_log_position_from_a_deposed_leader() {
     let setup = cluster(5).with(|config| {
-        // Nodes that were away catch up one entry at a time, so they pass every log position.
-        // Clients do not retransmit before that.
+        // Lagging nodes catch up one entry at a time, so they pass through every index, and clients
+        // don't retransmit in the meantime.
         config.node.limits.catch_up_entries_max = 1;
         config.client.retransmit_min = 300 * MS;
     });
@@ -322,8 +330,9 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     let [old, n2, n3, n4, n5] = s.cast();
     assert_eq!(s.client(0).value(Set(1, 10)), 0);
     assert_eq!(s.client(1).value(Get(1)), 10);
-    // Acknowledgements of a majority wait in the old leader's socket. So it still hears a quorum
-    // when it continues.
+
+    // A majority's acknowledgements wait in the old leader's socket, so it still hears from a
+    // quorum when it resumes.
     let acknowledgements = s.hold("append_ack").to(old);
     s.client(0).begin(Set(1, 11));
     s.run_for(MS);
@@ -331,6 +340,7 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     s.node_mut(n2).pause();
     s.release(&acknowledgements);
     s.run_for(MS);
+
     let mut news = Vec::new();
     for id in [old, n2] {
         news.push(s.lose("request").from(Party::Client(0)).to(id));
@@ -341,22 +351,24 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     for value in 12..=30 {
         assert_eq!(s.client(0).value(Set(1, value)), value - 1);
     }
+
     s.client(1).begin_many(40, Get(1));
     s.run_for(100 * US);
     s.node_mut(old).resume();
     s.node_mut(n2).resume();
     s.run_for(MS);
-    news.iter().for_each(|rule| s.stop(rule));
+    for rule in &news {
+        s.stop(rule);
+    }
     assert_eq!(s.client(1).values(40), [30; 40]);
     s.converge();
 }
 
-/// A node must not use the reply to a question that it asked before it restarted.
+/// A node must not use a read index that it requested before it restarted.
 ///
 /// 1. Node 2 asks the leader for a read index. The reply is delayed, and node 2 dies.
-/// 2. Other writes are committed. Node 2 restarts with an old log, gets new reads and asks again.
-/// 3. The delayed reply arrives. The new reads must wait for a position requested after the
-///    restart.
+/// 2. Other writes commit. Node 2 restarts with a stale log, receives new reads and asks again.
+/// 3. The delayed reply arrives. The new reads must wait for an index requested after the restart.
 #[test]
 fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let setup = cluster(3).with(|config| {
@@ -367,20 +379,24 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let mut s = setup.registers();
     let [_, n2, _] = s.cast();
     assert_eq!(s.client(0).value(Set(1, 10)), 0);
-    // Before the restart node 2 has asked more questions than it will ask until the delayed reply
-    // arrives.
+
+    // Make node 2 request more read indexes before the restart than it will between the restart and
+    // the delayed reply.
     for _ in 0..5 {
         s.client(1).begin_many(24, Get(1));
         assert_eq!(s.client(1).values(24), [10; 24]);
     }
+
     let places = s.hold("read_round").to(n2);
     s.client(1).begin_many(24, Get(1));
     s.run_for(2 * MS);
     s.node_mut(n2).kill();
     s.stop(&places);
+
     for value in 11..=30 {
         assert_eq!(s.client(0).value(Set(1, value)), value - 1);
     }
+
     let appends = s.hold("append").to(n2).not_from(Party::Raw);
     s.node_mut(n2).start();
     s.until("the node follows", |world| {
@@ -388,18 +404,23 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
             .node(n2)
             .is_some_and(|node| node.consensus().leader().is_some())
     });
+
     let later = s.client(1).begin_many(24, Get(1));
     s.run_for(MS);
     s.release(&places);
     s.run_for(200 * US);
     assert!(s.counters(n2).read_indexes_outdated > 0);
     s.release(&appends);
+
     let ended = s.client(1).end(48);
     let later: Vec<_> = ended
         .iter()
         .filter(|done| later.contains(&done.ticket))
         .collect();
-    let is_new = |outcome: &Outcome| matches!(outcome, Outcome::Ok(reply) if decode_reply(reply) == Some(30));
+    let is_new = |outcome: &Outcome| match outcome {
+        Outcome::Ok(reply) => decode_reply(reply) == Some(30),
+        _ => false,
+    };
     assert!(
         later.len() == 24 && later.iter().all(|done| is_new(&done.outcome)),
         "{ended:?}"
@@ -407,19 +428,21 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     s.converge();
 }
 
-/// docs/internals/protocol/sessions.md: the next operation fences an abandoned write, and only the
-/// log can do that. So this read must go through the log.
+/// The operation after an abandoned write fences it, which only a log entry can do, so this read
+/// must go through the log. See docs/internals/protocol/sessions.md.
 #[test]
 fn a_read_fences_an_abandoned_write() {
     let mut s = cluster(3).registers();
     s.cast::<3>();
     assert_eq!(s.client(1).value(Get(1)), 0);
+
     let copies = s.hold("request").from(Party::Client(1));
     let ticket = s.client(1).begin(Set(1, 7));
     s.run_for(MS);
     s.client(1).cancel(ticket);
     s.stop(&copies);
     s.client(1).end(1);
+
     assert_eq!(s.client(1).value(Get(1)), 0);
     s.release(&copies);
     s.run_for(10 * MS);
@@ -430,12 +453,13 @@ fn a_read_fences_an_abandoned_write() {
     );
 }
 
-/// A node that does not answer costs one timeout, and not one for each read.
+/// An unresponsive node should cost one timeout in total, not one per read.
 #[test]
 fn an_unresponsive_node_is_sent_no_reads_for_a_while() {
     let mut s = cluster(3).registers();
     let [_, gone, _] = s.cast();
     s.client(1).value(Get(1));
+
     s.network_mut().block(Party::Client(1), Party::Node(gone));
     let requests = s.watch("request").from(Party::Client(1));
     for _ in 0..100 {

@@ -1,5 +1,6 @@
-//! Clients without sessions, such as those of the published C implementation
-//! (docs/internals/protocol/sessions.md).
+//! Clients without sessions, such as the published C implementation.
+//!
+//! See docs/internals/protocol/sessions.md.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub(crate) fn port(number: u16) -> Address {
     Address::new([10, 9, 9, 9], 33_000 + number)
 }
 
-/// The packets of a request whose body is padded to at least `len` bytes.
+/// Returns the packets of a request whose body is padded to at least `len` bytes.
 pub(crate) fn packets(policy: Policy, rid: u16, request: Request, len: usize) -> Vec<Bytes> {
     let mut body = request.encode().to_vec();
     body.resize(body.len().max(len), 0);
@@ -41,7 +42,7 @@ fn packet(rid: u16, request: Request) -> Bytes {
     packets(Policy::Replicated, rid, request, 0).remove(0)
 }
 
-/// Sends a request to the group, and returns the number of its replies.
+/// Sends a request to the group, and returns the number of replies.
 fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.network_mut()
         .send_raw_to_group(from, packet(rid, request));
@@ -49,8 +50,8 @@ fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.network_mut().mailbox(from).len()
 }
 
-/// docs/internals/protocol/sessions.md Without the rule: a client that counts from 1 is started
-/// again, and gets no reply for 6 s.
+/// A restarted client counts rids from 1 again. If its reads were treated as duplicates, it would
+/// get no reply for 6 s.
 #[test]
 fn a_restarted_client_gets_answers_to_the_same_reads() {
     let mut s = Scenario::cluster(3).registers();
@@ -58,6 +59,7 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
     for rid in [1, 2, 3, 1, 2, 3, 3] {
         assert_eq!(ask(&mut s, port(0), rid, Get(1)), 1, "request {rid}");
     }
+
     for _ in 0..2 {
         s.network_mut()
             .send_raw(port(0), request_address(follower), packet(1, Get(1)));
@@ -70,8 +72,7 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
     }
 }
 
-/// docs/internals/protocol/sessions.md Without the rule: multicast is slower than the Append, and
-/// each read is answered twice.
+/// Multicast is slower than the Append, so a follower receives the read after it has been ordered.
 #[test]
 fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
@@ -81,12 +82,13 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
             .send_raw(port(0), request_address(node), packet(1, Get(1)));
         s.run_for(SOON * 5);
     }
+
     s.run_for(200 * MS);
     assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
 }
 
-/// docs/internals/protocol/sessions.md [The C client has 128 ports and one counter, which wraps
-/// before any port has sent enough.]
+/// The C client shares one rid counter among 128 ports, so it wraps before any single port has sent
+/// enough newer requests.
 #[test]
 fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     let mut s = Scenario::cluster(3)
@@ -97,43 +99,48 @@ fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
         assert_eq!(
             [(); 2].map(|()| ask(&mut s, port(0), 0, Add(1, 1))),
             [1, 0],
-            "a write and its copy"
+            "a write and its duplicate"
         );
         assert_eq!(s.service::<Registers>(leader).value(1), round);
-        (1..32).for_each(|rid| assert_eq!(ask(&mut s, port(rid % 8), rid, Get(1)), 1));
+        for rid in 1..32 {
+            assert_eq!(ask(&mut s, port(rid % 8), rid, Get(1)), 1);
+        }
     }
 }
 
-/// docs/internals/protocol/wire.md#multi-packet-messages Without the rule: a client uses an id
-/// again within 20 ms, and waits for its ACK for ever.
+/// A client that reuses a rid within 20 ms needs another ACK, or it waits forever. See
+/// docs/internals/protocol/wire.md#multi-packet-messages.
 #[test]
 fn long_requests_with_the_same_ids_are_acknowledged_again() {
     let mut s = Scenario::cluster(3).registers();
     let leader = s.elect();
     s.run_for(SOON * 5);
+
     for rid in [1, 2, 1, 2] {
         let mut packets = packets(Policy::Replicated, rid, Get(1), 2000).into_iter();
         s.network_mut()
             .send_raw_to_group(port(0), packets.next().expect("there are three packets"));
         s.run_for(SOON);
         assert_eq!(s.network_mut().mailbox(port(0)), [write_ack(rid)]);
-        packets.for_each(|packet| {
+
+        for packet in packets {
             s.network_mut()
-                .send_raw(port(0), request_address(leader), packet)
-        });
+                .send_raw(port(0), request_address(leader), packet);
+        }
         s.run_for(SOON * 3);
         assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
     }
 }
 
-/// docs/internals/protocol/flow-control.md Without the rule: a restarted client receives the reply
-/// to a request of its last process.
+/// A restarted client must not receive the reply to a request from its previous process. See
+/// docs/internals/protocol/flow-control.md.
 #[test]
 fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();
     routers::await_worker(&mut s);
     s.node_mut(1).resign();
     s.node_mut(1).kill();
+
     for amount in [1, 5, 5] {
         s.run_for(SOON);
         s.network_mut().send_raw(
@@ -142,6 +149,7 @@ fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
             packets(Policy::LoadBalanced, 1, Add(1, amount), 0).remove(0),
         );
     }
+
     s.run_for(SOON);
     s.node_mut(1).start();
     s.run_for(SOON * 5);
@@ -154,9 +162,8 @@ fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     );
 }
 
-/// A client of the C library that was started again sends the same bytes under the same RPC id.
-/// Copies are recognised for 6 s, and count as a new request after that, whichever node receives
-/// them.
+/// A restarted C client sends the same bytes with the same RPC id. They count as a duplicate for 6
+/// s and as a new request after that, whichever node receives them.
 #[test]
 fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let mut s = Scenario::cluster(3).registers();
@@ -165,6 +172,7 @@ fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()]
         .concat()
         .into();
+
     for (value, node) in [(1, follower), (2, leader), (3, follower)] {
         s.network_mut()
             .send_raw(client, request_address(node), packet.clone());

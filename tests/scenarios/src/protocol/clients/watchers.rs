@@ -1,4 +1,6 @@
-//! Messages to a client that only watches: under loss, far away, behind a narrow link, or silent.
+//! Events sent to a watcher that is far away, silent, or behind a lossy or slow link.
+//!
+//! See docs/internals/protocol/services.md#events.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,10 +22,10 @@ use crate::common::MS;
 
 const WATCHER: usize = 0;
 const WRITER: usize = 1;
-/// Length of a long message, in bytes.
+/// Size of a large event, in bytes.
 const LONG: usize = 60_000;
 
-/// A service that sends numbered messages to one watcher.
+/// Sends numbered events to one watcher.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Feed {
     watcher: Option<ClientId>,
@@ -33,7 +35,7 @@ struct Feed {
 #[derive(Serialize, Deserialize)]
 enum Request {
     Watch,
-    /// Sends so many messages of so many bytes. Each begins with its number.
+    /// The number of events to send, and their size. Each starts with its number.
     Publish(u64, usize),
 }
 
@@ -48,8 +50,10 @@ impl Service for Feed {
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) {
         let Request::Publish(count, len) = request else {
-            return self.watcher = context.client();
+            self.watcher = context.client();
+            return;
         };
+
         for _ in 0..count {
             self.sent += 1;
             let mut message = vec![0; len];
@@ -64,23 +68,22 @@ impl Service for Feed {
 /// A cluster with a watcher and a writer.
 struct Watch {
     world: World,
-    /// Time at which each message was requested.
+    /// When each event was requested.
     published: Vec<Instant>,
-    /// Bytes of the EVENTs that nodes have sent.
+    /// Total size of the EVENT packets that nodes have sent.
     event_bytes: Rc<Cell<usize>>,
 }
 
 impl Watch {
     fn new(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let mut config = WorldConfig::new(seed, 3);
-        (config.clients, config.node.timing) = (
-            2,
-            Timing {
-                tick: MS,
-                ..Timing::default()
-            },
-        );
+        config.clients = 2;
+        config.node.timing = Timing {
+            tick: MS,
+            ..Timing::default()
+        };
         change(&mut config);
+
         let mut world = World::new(config, Typed::<Feed>::default);
         world.elect();
         for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
@@ -91,19 +94,16 @@ impl Watch {
                 world.clients().has_completions_of(client)
             }));
         }
+
         let event_bytes = Rc::new(Cell::new(0));
         let bytes = Rc::clone(&event_bytes);
         world.network_mut().lose_when(move |flight| {
-            bytes.set(
-                bytes.get()
-                    + if flight.what == "event" {
-                        flight.packet.len()
-                    } else {
-                        0
-                    },
-            );
+            if flight.what == "event" {
+                bytes.set(bytes.get() + flight.packet.len());
+            }
             false
         });
+
         Self {
             world,
             published: Vec::new(),
@@ -111,7 +111,7 @@ impl Watch {
         }
     }
 
-    /// Loses this share of the datagrams from and to the watcher.
+    /// Drops this fraction of the datagrams to and from the watcher.
     fn lose(&mut self, share: f64) -> u64 {
         let mut rng = SmallRng::seed_from_u64(1);
         self.world.network_mut().lose_when(move |flight| {
@@ -119,7 +119,7 @@ impl Watch {
         })
     }
 
-    /// Publishes `count` messages of `len` bytes in each of `millis` milliseconds.
+    /// Publishes `count` events of `len` bytes every millisecond, for `millis` milliseconds.
     fn publish(&mut self, millis: u32, count: u64, len: usize) {
         for _ in 0..millis {
             self.world
@@ -131,12 +131,13 @@ impl Watch {
         }
     }
 
-    /// Waits until all messages are acknowledged. Returns the sorted delays of those that the
-    /// watcher has taken. It must have taken or missed each one, in order.
+    /// Waits until all events are acknowledged, and returns the sorted delays of those that the
+    /// watcher received. Each event must be either received or reported as missed, in order.
     fn finish(&mut self) -> Vec<Duration> {
         let mut delays = Vec::new();
         let mut next = 1;
         let end = self.world.now() + 20_000 * MS;
+
         while next <= self.published.len() as u64 || self.unacknowledged() > 0 {
             assert!(
                 self.world.now() < end,
@@ -156,12 +157,13 @@ impl Watch {
                 }
             }
         }
+
         delays.sort_unstable();
         delays
     }
 
-    /// Like [`finish`](Self::finish), for a watcher that must miss nothing. Returns the median and
-    /// the longest delay.
+    /// Like [`finish`](Self::finish), but no event may be missed. Returns the median and maximum
+    /// delay.
     fn finish_complete(&mut self) -> (Duration, Duration) {
         let delays = self.finish();
         assert_eq!(
@@ -194,6 +196,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     let mut watch = Watch::new(1, |_| ());
     watch.publish(200, 3, 20);
     watch.finish_complete();
+
     let sacks = watch.world.client(WATCHER).core().counters().sacks_sent;
     assert_eq!(
         (
@@ -204,8 +207,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     );
 }
 
-/// docs/internals/protocol/services.md#events [at 3000 events a second and 1% loss, gaps open
-/// faster than a timeout closes them]
+/// At 3,000 events per second and 1% loss, gaps open faster than timeouts alone could close them.
 #[test]
 fn lost_messages_are_repaired_as_fast_as_they_flow() {
     for (seed, per_milli, loss) in sample(
@@ -219,6 +221,7 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
             median < 10 * MS && longest < 200 * MS,
             "seed {seed}: {median:?}, at most {longest:?}"
         );
+
         let retransmitted = watch.count(|applier| applier.messages_retransmitted);
         assert!(
             retransmitted < watch.published.len() as u64 / 3,
@@ -227,7 +230,7 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
     }
 }
 
-/// More than 1024 messages are on their way at any time.
+/// More than 1,024 events are in flight at all times.
 #[test]
 fn a_distant_watcher_misses_nothing() {
     let mut watch = Watch::new(6, |_| ());
@@ -237,12 +240,13 @@ fn a_distant_watcher_misses_nothing() {
         .set_distance(Party::Client(WATCHER), 30 * MS);
     watch.lose(0.05);
     watch.publish(800, 30, 20);
-    // A message waits for the repair of all earlier ones, and a few of those are lost three times.
+    // An event waits until all earlier ones are repaired, and a few of those are lost three times.
     let (median, longest) = watch.finish_complete();
     assert!(
         median < 250 * MS && longest < 450 * MS,
         "{median:?}, at most {longest:?}"
     );
+
     let retransmitted = watch.count(|applier| applier.messages_retransmitted);
     assert!(
         retransmitted < watch.published.len() as u64 / 10,
@@ -256,6 +260,7 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
         let mut watch = Watch::new(7, |_| ());
         watch.lose(0.05);
         watch.publish(100, 30, 20);
+
         let leader = watch.world.elect();
         watch
             .world
@@ -284,7 +289,8 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
     );
 }
 
-/// docs/internals/protocol/loss.md#missing-body: the leader hears the watcher, but not the writer.
+/// The leader hears the watcher, but not the writer. See
+/// docs/internals/protocol/loss.md#missing-body.
 #[test]
 fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
@@ -294,10 +300,12 @@ fn sacks_and_updates_do_not_hide_a_deaf_leader() {
         .network_mut()
         .block(Party::Client(WRITER), Party::Node(leader));
     watch.lose(0.2);
+
     for _ in 0..110 {
         watch.publish(1, 10, 20);
         watch.world.run_for(9 * MS);
     }
+
     let counters = watch.world.node(leader).expect("the node runs").counters();
     assert!(
         counters.sacks_received > 32 && counters.leadership_transferred_multicast_lost == 1,
@@ -311,7 +319,7 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     watch.lose(0.05);
     watch.publish(30, 1, LONG);
     watch.finish_complete();
-    // Only one copy in nine has all its packets.
+    // Only one copy in nine arrives intact.
     let retransmitted = watch.count(|applier| applier.messages_retransmitted);
     assert!(
         retransmitted < 3 * 30,
@@ -319,27 +327,29 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     );
 }
 
-/// docs/internals/protocol/services.md#events [a backlog overflows the queue of a narrow link,
-/// again and again]
+/// Retransmitting a backlog all at once would overflow a slow link's queue again and again.
 #[test]
 fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     for len in [1000, LONG] {
         let mut watch = Watch::new(10, |config| {
-            (config.network.bandwidth, config.network.queue_max) = (Some(100_000_000), 256 << 10);
+            config.network.bandwidth = Some(100_000_000);
+            config.network.queue_max = 256 << 10;
             config.network.in_order = true;
         });
+
         let outage = watch.lose(1.0);
         watch.publish(50, (LONG / len) as u64, len);
-        // The messages fill the link, which slows the writer down. Its last ones would be no
-        // backlog.
+        // The events saturate the link, which slows down the writer. Wait for it, so that its last
+        // events are part of the backlog too.
         assert!(
             watch
                 .world
                 .run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0)
         );
+
         watch.world.network_mut().remove_rule(outage);
         watch.event_bytes.set(0);
-        // The link needs 260 ms for the backlog.
+        // Sending the backlog takes 260 ms on this link.
         let (_, longest) = watch.finish_complete();
         let bytes = watch.event_bytes.get();
         assert!(
@@ -349,8 +359,7 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     }
 }
 
-/// docs/internals/protocol/services.md#events [a dead client receives its oldest megabytes every 2
-/// s]
+/// A dead client must not be sent megabytes of its oldest events every 2 s.
 #[test]
 fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     let mut watch = Watch::new(11, |_| ());
@@ -361,9 +370,11 @@ fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
         bytes < INBOX_BYTES * 11 / 10,
         "{bytes} bytes of first copies"
     );
+
     watch.world.run_for(4000 * MS);
     let bytes = watch.event_bytes.get();
     assert!((1..1000).contains(&bytes), "{bytes} bytes in 4 s");
+
     watch.world.network_mut().remove_rule(outage);
     watch.finish_complete();
 }
@@ -382,6 +393,7 @@ fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has
         ),
         (0, 3 * kept)
     );
+
     watch.world.client_mut(WATCHER).ignore_events(false);
     assert_eq!(watch.finish().len(), held + kept);
 }

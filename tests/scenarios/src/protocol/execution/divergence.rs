@@ -1,5 +1,6 @@
-//! A bug of the service makes replicas differ
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! A bug in the service corrupts the state of one replica, or of all of them.
+//!
+//! See docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::cell::Cell;
 
@@ -12,22 +13,26 @@ use simulator::world::Program;
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
 
-/// The register that the bug changes.
+/// The register that the bug corrupts.
 const DAMAGED: u64 = 9;
 
 #[test]
 fn a_diverged_follower_fetches_a_fresh_state() {
     for (durable, loss) in [(false, 0.0), (true, 0.0), (false, 0.1), (true, 0.1)] {
-        let setup = Scenario::cluster(3)
-            .with(|config| (config.node.durable, config.network.loss) = (durable, loss));
+        let setup = Scenario::cluster(3).with(|config| {
+            config.node.durable = durable;
+            config.network.loss = loss;
+        });
         let mut s = setup.of(Hooked::<Buggy>::default);
         let [leader, bad, good] = s.cast();
+
         damage(&mut s, &[bad]);
         until_repaired(&mut s, bad);
         if durable {
             s.node_mut(bad).kill();
             s.node_mut(bad).start();
         }
+
         assert_eq!(s.add(DAMAGED, 1), 1);
         s.converge();
         assert_eq!(
@@ -41,6 +46,7 @@ fn a_diverged_follower_fetches_a_fresh_state() {
 fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
     let mut s = Scenario::cluster(5).of(Hooked::<Buggy>::default);
     let [leader, follower, ..] = s.cast::<5>();
+
     damage(&mut s, &[leader, follower]);
     for count in 1..=500 {
         assert_eq!(s.add(2, 1), count);
@@ -62,6 +68,7 @@ fn a_wrong_reply_is_found_without_a_state_hash() {
         })
     });
     let [_, bad, _] = s.cast();
+
     damage(&mut s, &[bad]);
     s.run_for(SECOND);
     assert_eq!(
@@ -69,7 +76,8 @@ fn a_wrong_reply_is_found_without_a_state_hash() {
         0,
         "no reply has differed yet"
     );
-    // The first write begins a period, and the last one removes the wrong reply from the cache.
+
+    // The first write starts a hash period, and the last one evicts the wrong reply from the cache.
     for register in [1, DAMAGED, 1] {
         s.add(register, 0);
     }
@@ -90,13 +98,16 @@ fn a_diverged_replica_answers_nothing() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let [leader, _, _] = s.cast();
     s.add(1, 1);
-    // The client retransmits an executed write, which the leader would answer from its cache.
+
+    // The client retransmits an executed write, which the leader would normally answer from its
+    // cache.
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
     s.node_mut(leader).exempt_state();
     s.service::<Hooked<Buggy>>(leader).hooks.error.set(1);
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
+
     s.stop(&lost);
     let replies = s
         .watch("response")
@@ -104,6 +115,7 @@ fn a_diverged_replica_answers_nothing() {
         .which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
     s.run_for(SECOND);
     assert_eq!(replies.hits(), 0);
+
     s.stop(&transfers);
     s.client(0).end(1);
     assert_eq!(s.get(DAMAGED), 0);
@@ -113,11 +125,13 @@ fn a_diverged_replica_answers_nothing() {
 fn a_diverged_replica_still_counts_for_the_quorum() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let [leader, bad, _] = s.cast();
+
     let chunks = s.lose("snapshot_chunk");
     damage(&mut s, &[bad]);
     until_diverged(&mut s, bad);
     s.node_mut(leader).kill();
     assert_eq!(s.add(DAMAGED, 0), 0);
+
     s.stop(&chunks);
     until_repaired(&mut s, bad);
 }
@@ -126,14 +140,17 @@ fn a_diverged_replica_still_counts_for_the_quorum() {
 fn a_diverged_replica_serves_no_snapshot() {
     let mut s = Scenario::cluster(5).durable().of(Hooked::<Buggy>::default);
     let [_, bad, worse, ..] = s.cast::<5>();
+
     let hashes = s.lose("state_hash");
     damage(&mut s, &[bad, worse]);
     s.run_for(SECOND);
     assert!(s.node_mut(worse).take_snapshot());
+
     let fetches = s.lose("snapshot_fetch");
     s.stop(&hashes);
     until_diverged(&mut s, bad);
     until_diverged(&mut s, worse);
+
     s.stop(&fetches);
     let others = s.lose("snapshot_fetch").not_to(worse);
     let asked = s.watch("snapshot_fetch").to(worse);
@@ -141,19 +158,20 @@ fn a_diverged_replica_serves_no_snapshot() {
     s.until("the diverged replica is asked", |_| asked.hits() > 0);
     s.run_for(SECOND);
     assert_eq!(served.hits(), 0);
+
     s.stop(&others);
     until_repaired(&mut s, bad);
     until_repaired(&mut s, worse);
 }
 
-/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: all replicas
-/// differ, each considers itself the wrong one, and none answers.
+/// All three replicas differ. If each assumed that it was the faulty one, none would answer.
 #[test]
 fn without_a_majority_replicas_only_report() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let all = s.cast::<3>();
     damage(&mut s, &all);
     s.run_for(3 * SECOND);
+
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
         assert_eq!(
@@ -170,9 +188,11 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
     let all @ [leader, one, two] = s.cast::<3>();
     damage(&mut s, &all);
     s.run_for(3 * SECOND);
-    // After the first repair, a majority convicts the other follower.
+
+    // After the first repair, there is a majority against the other follower.
     s.node_mut(one).accept_state_of_leader();
     s.run_for(2 * SECOND);
+
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
         assert_eq!((status.disputed_at, status.diverged_at), (None, None));
@@ -195,6 +215,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
         Program::new(Hooked::<Buggy>::default),
     ]);
     let [_, upgraded, _] = s.cast();
+
     s.node_mut(upgraded).restart_with(1);
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);
@@ -205,7 +226,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
     );
 }
 
-/// Executes a write that damages the state of each of these replicas in another way.
+/// Executes a write that corrupts each of `replicas` in a different way.
 fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
         s.node_mut(*id).exempt_state();
@@ -256,6 +277,9 @@ impl Hooks for Buggy {
     }
 
     fn state_hash(&self, registers: &Registers) -> Option<u64> {
-        registers.state_hash().filter(|_| !self.has_no_hash)
+        if self.has_no_hash {
+            return None;
+        }
+        registers.state_hash()
     }
 }

@@ -1,5 +1,6 @@
-//! Nodes create different initial states, which no reply to a write reveals
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Nodes start from different initial states, which no reply to a write reveals.
+//!
+//! See docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{Migration, Typed, encode};
@@ -12,10 +13,10 @@ use simulator::world::Program;
 
 use crate::common::SECOND;
 
-/// The build id that the simulator gives to the first program.
+/// The build id that the simulator assigns to the first build.
 const ORIGINAL_BUILD: u64 = 1;
 
-// The numbers of the other programs.
+// Indexes of the other builds.
 const OTHER_INITIAL_STATE: usize = 1;
 const NEW_FIELD: usize = 2;
 const MIGRATION: usize = 3;
@@ -60,7 +61,7 @@ fn another_build_stops_after_a_restart_with_another_initial_state() {
     });
     let Some(StopReason::ChangedReplies(changed)) = s.host(follower).stopped() else {
         panic!(
-            "the node has stopped because of {:?}",
+            "the node stopped because of {:?}",
             s.host(follower).stopped()
         );
     };
@@ -84,8 +85,7 @@ fn the_initial_state_does_not_matter_after_a_snapshot() {
     assert_eq!(done(&s, follower), 3);
 }
 
-/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: a newer build
-/// replays the log, and mistakes its new field for a difference.
+/// A newer build replays the whole log, and must not mistake its new field for divergence.
 #[test]
 fn an_upgrade_that_replays_the_whole_log_raises_no_alarm() {
     for program in [NEW_FIELD, MIGRATION] {
@@ -105,7 +105,7 @@ fn an_upgrade_that_replays_the_whole_log_raises_no_alarm() {
     }
 }
 
-/// Starts three durable nodes with the original program.
+/// Starts three durable nodes with the original build.
 fn cluster() -> Scenario {
     Scenario::cluster(3).durable().of_programs(vec![
         Program::new(|| Jobs::default().into_state_machine()),
@@ -115,14 +115,14 @@ fn cluster() -> Scenario {
     ])
 }
 
-/// Restarts a node with another initial state and the original build id, as if it had loaded
-/// another file.
+/// Restarts a node with a different initial state but the original build id, as if it had loaded a
+/// different file.
 fn restart_with_other_data(s: &mut Scenario, id: u16) {
     s.host_mut(id).settings_mut().build = ORIGINAL_BUILD;
     s.node_mut(id).restart_with(OTHER_INITIAL_STATE);
 }
 
-/// Executes a write, and waits until the nodes have compared and stored its hash. Returns its
+/// Executes a write, waits until the nodes have compared and stored its hash, and returns its
 /// index.
 fn write(s: &mut Scenario) -> LogIndex {
     let outcome = s.client(0).call((Class::Write, encode(&Request::Finish)));
@@ -161,7 +161,7 @@ enum Request {
     Finish,
 }
 
-/// Implements a service that counts its writes in `done`, and never reveals that count.
+/// Implements a service that counts its writes in `done`, but never reveals the count.
 macro_rules! service {
     ($name:ident, $version:literal, $migration:expr) => {
         impl Service for $name {

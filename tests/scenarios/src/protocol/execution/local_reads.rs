@@ -1,4 +1,6 @@
-//! The process of a node reads its own replica (docs/internals/protocol/services.md#local-reads).
+//! A process reads its own node's replica while it lags, restarts, halts or diverges.
+//!
+//! See docs/internals/protocol/services.md#local-reads.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -47,7 +49,7 @@ fn a_node_that_is_cut_off_answers_stale_reads_and_waits_for_a_position() {
     assert_eq!(
         read(&mut s, lagging),
         Ok(1),
-        "a waiting read holds up no other"
+        "a waiting read doesn't block others"
     );
     s.network_mut().heal();
     s.converge();
@@ -91,7 +93,7 @@ fn forged_positions_fill_only_their_share_of_the_queue() {
     assert_eq!(s.counters(node).local_reads_refused_full, 1);
     assert_eq!(read(&mut s, node), Ok(1));
 
-    // A genuine position is nearer, so its read displaces a forged one.
+    // A real position is closer, so its read evicts a forged one.
     let next = Position::new(position(&s).cluster(), position(&s).index() + 50);
     begin(&mut s, node, Get(1), next, MS);
     assert_eq!(results(&mut s, node), [Err(LocalReadError::QueueFull)]);
@@ -124,10 +126,7 @@ fn reads_behind_a_slow_service_are_limited_and_time_out() {
 
     s.converge();
     let executed = s.applier(slow).unwrap().counters().local_reads_executed;
-    assert_eq!(
-        executed, 16,
-        "the other reads never stood between two entries"
-    );
+    assert_eq!(executed, 16, "the other reads never delayed an entry");
     assert_eq!(read(&mut s, slow), Ok(3));
 }
 
@@ -188,7 +187,8 @@ fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
     assert_eq!(read(&mut s, node), Ok(1));
 }
 
-/// Only the applier's report frees the slot of a direct read, and a halted applier executes none.
+/// A direct read's slot is normally freed when the applier reports it, but a halted applier
+/// executes no reads.
 #[test]
 fn a_halted_replica_keeps_no_slot_of_a_direct_read() {
     let setup = Scenario::cluster(1).clients(2).with(|config| {
@@ -249,8 +249,8 @@ fn a_diverged_replica_answers_again_after_its_repair() {
     assert_eq!(read(&mut s, bad), Ok(2));
 }
 
-/// Sets register 1 to 1 on all nodes, and lets them learn that they have caught up. Returns their
-/// ids, the leader first.
+/// Sets register 1 to 1, and waits until all nodes know that they have caught up. Returns their
+/// ids, leader first.
 fn warm_up(s: &mut Scenario) -> [u16; 3] {
     let nodes = s.cast();
     assert_eq!(s.add(1, 1), 1);
@@ -281,7 +281,7 @@ fn results(s: &mut Scenario, node: u16) -> Vec<Result<u64, LocalReadError>> {
         .collect()
 }
 
-/// Reads register 1 without a position, which must end before any time passes.
+/// Reads register 1 without a position, which must complete immediately.
 #[track_caller]
 fn read(s: &mut Scenario, node: u16) -> Result<u64, LocalReadError> {
     begin(s, node, Get(1), Position::default(), SECOND);

@@ -1,4 +1,4 @@
-//! Execution of the log: replicas that diverge, changed builds, local reads, and worker threads.
+//! Executing the log: diverging replicas, changed builds, local reads and worker threads.
 
 mod divergence;
 mod initial_state;

@@ -1,5 +1,6 @@
-//! Nodes restart with a program that executes the stored requests differently
-//! (docs/internals/protocol/divergence.md#replicas-that-differ).
+//! Nodes restart with a build that executes the stored requests differently.
+//!
+//! See docs/internals/protocol/divergence.md#replicas-that-differ.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,10 +19,10 @@ use simulator::{Party, Registers, World, WorldConfig};
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
 
-/// The register whose behaviour the programs change.
+/// The register whose behaviour differs between builds.
 const CHANGED: u64 = 9;
 
-/// The build that panics on an addition to that register.
+/// The build that panics when adding to [`CHANGED`].
 const PANICKING: u64 = 13;
 
 #[test]
@@ -31,10 +32,12 @@ fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
         c.write(1);
         let index = c.write(CHANGED);
         c.write(1);
+
         c.restart_all(2, None);
         let changed = c.until_one_stops();
         assert!(changed.is_by_upgrade());
         assert_eq!((changed.equal_at() + 1, changed.index()), (index, index));
+
         c.restart_all(1, None);
         assert_eq!(c.s.add(CHANGED, 1), 2);
         c.s.converge();
@@ -46,9 +49,11 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     let mut c = Cluster::new(3, |_| {});
     let [_, changed, rebuilt] = c.s.cast();
     c.write(CHANGED);
+
     c.restart(changed, 2, None);
     c.until_one_stops();
     c.restart(changed, 1, None);
+
     c.s.node_mut(rebuilt).kill();
     c.s.host_mut(rebuilt).settings_mut().build = 77;
     c.s.node_mut(rebuilt).start();
@@ -62,22 +67,26 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     );
 }
 
-/// docs/internals/protocol/divergence.md#panics Without the rule: all nodes restart with a build
-/// that panics on an acknowledged write, and the write is skipped.
+/// All nodes restart with a build that panics on an acknowledged write. Skipping that write would
+/// lose it. See docs/internals/protocol/divergence.md#panics.
 #[test]
 fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     let mut c = Cluster::new(3, |_| {});
     let index = c.write(CHANGED);
-    c.all()
-        .for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
+
+    for id in c.all() {
+        c.s.host_mut(id).settings_mut().may_halt = true;
+    }
     c.restart_all(PANICKING, None);
     c.s.run_for(2 * SECOND);
+
     let refused =
         c.s.cluster_mut()
             .command(|node, now| node.skip_entry(now, index, 0))
             .unwrap_err()
             .to_string();
     assert!(refused.contains("a majority executed it"), "{refused}");
+
     c.restart_all(1, None);
     assert_eq!(c.s.get(CHANGED), 1);
 }
@@ -86,7 +95,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
 fn a_changed_program_stops_also_while_no_other_node_runs() {
     let mut c = Cluster::new(3, |_| {});
     c.write(CHANGED);
-    c.all().for_each(|id| c.s.node_mut(id).kill());
+    c.kill_all();
     c.restart(1, 2, None);
     c.until_one_stops();
 }
@@ -95,17 +104,19 @@ fn a_changed_program_stops_also_while_no_other_node_runs() {
 fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
     let mut c = Cluster::new(3, |_| {});
     let [leader, ..] = c.s.cast::<3>();
-    // The first write begins a period, so the second one has no hash of its own.
+
+    // The first write starts a hash period, so the second one doesn't get its own hash.
     c.s.add(1, 1);
     c.s.add(CHANGED, 1);
     assert!(!c.s.node_mut(leader).store_last_hash());
     assert!(c.s.run_until(20 * MS, |world| world.node_mut(leader).store_last_hash()));
     c.s.run_for(20 * MS);
+
     c.restart(leader, 2, None);
     c.until_one_stops();
 }
 
-/// The replay is slow, so that clients, operators and the leader have time to use the wrong state.
+/// The replay is slow, which gives clients, operators and the leader time to use the wrong state.
 #[test]
 fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 4);
@@ -113,15 +124,20 @@ fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     c.s.client(1).value(Add(1, 1));
     let lost = c.s.lose("response").to(Party::Client(1));
     c.s.client(1).begin(Add(CHANGED, 1));
-    (0..40).for_each(|_| _ = c.s.add(1, 1));
+    for _ in 0..40 {
+        c.s.add(1, 1);
+    }
     c.s.run_for(SECOND);
+
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
-        (settings.program, settings.service_delay) = (1, SECOND / 4);
+        settings.program = 1;
+        settings.service_delay = SECOND / 4;
     }
     c.restart_all(2, None);
     c.s.stop(&lost);
-    // The nodes also answer the client's questions about the members.
+
+    // Ignore replies to the client's membership queries.
     let replies = c.s.watch("response").to(Party::Client(1));
     let replies = replies.which(|flight| {
         !Packet::new_checked(&flight.packet[..])
@@ -135,11 +151,14 @@ fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
         assert!(c.s.node_mut(id).take_snapshot());
         assert_eq!(c.s.node(id).unwrap().ready_until(), None);
     }
+
     c.until_one_stops();
     assert_eq!(replies.hits(), 0);
+
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
-        (settings.program, settings.service_delay) = (0, Duration::ZERO);
+        settings.program = 0;
+        settings.service_delay = Duration::ZERO;
     }
     c.restart_all(1, None);
     assert_eq!(c.s.get(CHANGED), 1);
@@ -153,19 +172,21 @@ fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
         c.write(CHANGED);
         c.restart_all(2, None);
         let index = c.until_one_stops().index();
+
         c.restart_all(2, Some(index));
         assert_eq!(c.s.get(CHANGED), 2);
         c.until_healthy();
+
         c.restart_all(2, None);
         c.until_healthy();
+
         let later = c.write(CHANGED);
         c.restart_all(3, Some(index));
         assert_eq!(c.until_one_stops().index(), later);
     }
 }
 
-/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: the nodes replay
-/// from different snapshots, and no two states are equal.
+/// The nodes replay from different snapshots, so no two of them end up with the same state.
 #[test]
 fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader() {
     let mut c = Cluster::new(3, |_| {});
@@ -174,16 +195,18 @@ fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leade
         assert!(c.s.node_mut(id).take_snapshot());
         indices.push(c.write(CHANGED));
     }
-    c.all().for_each(|id| c.s.node_mut(id).kill());
-    c.all()
-        .zip(indices)
-        .for_each(|(id, index)| c.restart(id, 2, Some(index)));
+
+    c.kill_all();
+    for (id, index) in c.all().zip(indices) {
+        c.restart(id, 2, Some(index));
+    }
     let leader = c.s.elect();
     c.s.until("a dispute", |world| {
         status(world, leader).unwrap().disputed_at.is_some()
     });
     c.until_healthy();
-    // Node 1 has doubled all three writes, and node 3 only the last one.
+
+    // Node 1 doubled all three writes, and node 3 only the last one.
     assert_eq!(c.s.get(CHANGED), 7 - u64::from(leader));
     c.restart_all(2, None);
     c.until_healthy();
@@ -207,6 +230,7 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     let mut c = Cluster::new(3, |_| {});
     let [_, follower, _] = c.s.cast();
     c.write(CHANGED);
+
     c.factor.set(2);
     c.s.node_mut(follower).kill();
     c.s.node_mut(follower).start();
@@ -225,11 +249,15 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
         let mut c = Cluster::new(nodes, |_| {});
         c.write(CHANGED);
         c.factor.set(2);
-        c.all().for_each(|id| c.s.node_mut(id).kill());
-        c.all().for_each(|id| c.s.node_mut(id).start());
+
+        c.kill_all();
+        for id in c.all() {
+            c.s.node_mut(id).start();
+        }
         let term = c.s.term(1);
         c.s.run_for(SECOND);
-        // No replica has a better state, so no leader transfer could help.
+
+        // No replica has a better state, so transferring leadership wouldn't help.
         assert!(
             nodes == 1 || c.s.term(1) <= term + 3,
             "from term {term} to {}",
@@ -239,17 +267,18 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     }
 }
 
-/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: a build of version
-/// 2 misbehaves unnoticed while version 1 is active.
+/// A version 2 build misbehaves while version 1 is still active, which must not go unnoticed.
 #[test]
 fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     let mut c = Cluster::new(3, |_| {});
     let [_, upgraded, _] = c.s.cast();
     let equal_at = c.write(1);
+
     c.s.host_mut(upgraded).settings_mut().program = 1;
     c.restart(upgraded, 2, None);
     c.until_healthy();
     c.write(CHANGED);
+
     let difference = status(&c.s, upgraded)
         .unwrap()
         .difference
@@ -263,7 +292,7 @@ fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     );
 }
 
-/// A cluster in which one node runs a build that has just executed a write differently.
+/// Returns a cluster, and the one node whose build has just executed a write differently.
 fn with_changed_node(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> (Cluster, u16) {
     let mut c = Cluster::new(nodes, change);
     let upgraded = c.s.elect() % nodes + 1;
@@ -282,6 +311,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
         c.restart(leader, 1, None);
         c.write(1);
         c.s.run_for(20 * SECOND);
+
         let members = c.s.node(leader).unwrap().members_report();
         let overview = Overview::new(members, c.all().filter_map(|id| status(&c.s, id)).collect());
         for id in c.all() {
@@ -290,7 +320,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
                     .without(NodeId(id))
                     .reasons
                     .concat()
-                    .contains("go back"),
+                    .contains("roll it back"),
                 "n{id}"
             );
             assert_eq!(
@@ -299,6 +329,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
                 "n{id}"
             );
         }
+
         if goes_back {
             c.restart(upgraded, 1, None);
         } else {
@@ -314,19 +345,22 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
     }
 }
 
-/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: the only replica of
-/// one build is overwritten with the other build's state.
+/// Only one replica runs a certain build. Its state may be the correct one, so it must not be
+/// overwritten with the other build's.
 #[test]
 fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     let (mut c, kept) = with_changed_node(3, |config| {
         let limits = &mut config.node.limits;
-        (limits.window_entries_max, limits.retention.entries_max) = (4, 4);
+        limits.window_entries_max = 4;
+        limits.retention.entries_max = 4;
     });
     for _ in 0..3 {
-        (0..40).for_each(|_| _ = c.s.add(1, 1));
-        c.all()
-            .filter(|id| *id != kept)
-            .for_each(|id| _ = c.s.node_mut(id).take_snapshot());
+        for _ in 0..40 {
+            c.s.add(1, 1);
+        }
+        for id in c.all().filter(|id| *id != kept) {
+            _ = c.s.node_mut(id).take_snapshot();
+        }
         c.s.run_for(SECOND);
     }
     assert_eq!(
@@ -335,15 +369,17 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
             .value(CHANGED),
         2
     );
+
     c.restart(kept, 2, None);
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().is_repair_held);
 
     // The operator decides that only this node is right.
-    c.all()
-        .filter(|id| *id != kept)
-        .for_each(|id| c.s.node_mut(id).kill());
+    for id in c.all().filter(|id| *id != kept) {
+        c.s.node_mut(id).kill();
+    }
     c.s.run_for(SECOND);
+
     c.s.cluster_mut().begin_recovery(kept);
     c.s.node_mut(kept).recover().unwrap();
     c.s.run_for(3 * SECOND);
@@ -359,10 +395,11 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
 #[test]
 fn a_node_that_continues_alone_still_compares_its_replay() {
     for (build, stops) in [(1, false), (2, true)] {
-        // The replay is so slow that the operator is faster.
+        // The replay is slow enough that the operator acts before it finishes.
         let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 2);
         c.write(CHANGED);
-        c.all().for_each(|id| c.s.node_mut(id).kill());
+
+        c.kill_all();
         c.s.host_mut(1).settings_mut().service_delay = SECOND / 10;
         c.restart(1, build, None);
         c.s.node_mut(1).recover().unwrap();
@@ -371,10 +408,10 @@ fn a_node_that_continues_alone_still_compares_its_replay() {
     }
 }
 
-/// A durable cluster whose nodes begin with version 1 and build 1.
+/// A durable cluster whose nodes start with version 1 and build 1.
 struct Cluster {
     s: Scenario,
-    /// The factor of the service that starts next.
+    /// The factor for the next service that starts.
     factor: Rc<Cell<u64>>,
 }
 
@@ -390,10 +427,11 @@ impl Cluster {
             Scaling::<1>::program(&factor),
             Scaling::<2>::program(&factor),
         ]);
+
         let mut cluster = Self { s, factor };
-        cluster
-            .all()
-            .for_each(|id| cluster.s.node_mut(id).exempt_state());
+        for id in cluster.all() {
+            cluster.s.node_mut(id).exempt_state();
+        }
         cluster.restart_all(1, None);
         cluster.s.elect();
         cluster
@@ -403,7 +441,7 @@ impl Cluster {
         1..=self.s.hosts()
     }
 
-    /// Adds 1 to a register, and waits until the hash of that entry is stored. Returns its index.
+    /// Adds 1 to a register, waits until the entry's hash is stored, and returns its index.
     fn write(&mut self, register: u64) -> LogIndex {
         self.s.add(register, 1);
         let index = self
@@ -413,18 +451,27 @@ impl Cluster {
         index
     }
 
-    /// Restarts a node with the build whose factor is its number.
+    /// Restarts a node with `build`, which is also its factor.
     fn restart(&mut self, id: u16, build: u64, accepts: Option<LogIndex>) {
         self.s.node_mut(id).kill();
         self.factor.set(build);
         let settings = self.s.host_mut(id).settings_mut();
-        (settings.build, settings.accept_changed_replies) = (build, accepts);
+        settings.build = build;
+        settings.accept_changed_replies = accepts;
         self.s.node_mut(id).start();
     }
 
+    fn kill_all(&mut self) {
+        for id in self.all() {
+            self.s.node_mut(id).kill();
+        }
+    }
+
     fn restart_all(&mut self, build: u64, accepts: Option<LogIndex>) {
-        self.all().for_each(|id| self.s.node_mut(id).kill());
-        self.all().for_each(|id| self.restart(id, build, accepts));
+        self.kill_all();
+        for id in self.all() {
+            self.restart(id, build, accepts);
+        }
     }
 
     #[track_caller]
@@ -433,12 +480,12 @@ impl Cluster {
             .until("a node stops", |world| !world.nodes().stopped().is_empty());
         match self.s.host(self.s.nodes().stopped()[0]).stopped() {
             Some(StopReason::ChangedReplies(changed)) => *changed,
-            other => panic!("the node has stopped because of {other:?}"),
+            other => panic!("the node stopped because of {other:?}"),
         }
     }
 
-    /// Waits until all nodes are ready, and a quorum has confirmed the state of each. The nodes
-    /// then have time to store that.
+    /// Waits until all nodes are ready and a quorum has confirmed each state, then gives them time
+    /// to store that.
     #[track_caller]
     fn until_healthy(&mut self) {
         let all = self.all();
@@ -467,7 +514,7 @@ struct Scaling<const VERSION: u32> {
 }
 
 impl<const VERSION: u32> Scaling<VERSION> {
-    /// Returns a program whose nodes read their factor when they start.
+    /// Returns a build whose nodes read `factor` at startup.
     fn program(factor: &Rc<Cell<u64>>) -> Program {
         let factor = Rc::clone(factor);
         Program::new(move || {
@@ -491,7 +538,7 @@ impl<const VERSION: u32> Hooks for Scaling<VERSION> {
         let is_changed = *request == Add(CHANGED, 1).encode();
         assert!(
             !is_changed || self.factor != PANICKING,
-            "a mistake of the new program"
+            "a bug in the new build"
         );
         let request = if is_changed {
             Add(CHANGED, self.factor).encode()

@@ -1,5 +1,6 @@
-//! Random logs give the same results with workers as on one thread
-//! (docs/internals/protocol/services.md#parallel-execution).
+//! Random logs give the same results with workers as on a single thread.
+//!
+//! See docs/internals/protocol/services.md#parallel-execution.
 
 use lab::workers::logs::{Compared, Flaw, compare_eager, compare_partitioned};
 use prerequisites::{is_full_sweep, sample};
@@ -16,7 +17,7 @@ fn workers_change_neither_state_nor_answers() {
     if is_full_sweep() {
         assert!(
             on_workers > 3000,
-            "only {on_workers} requests have run on workers"
+            "only {on_workers} requests ran on workers"
         );
     }
 }
@@ -28,14 +29,14 @@ fn skipping_a_panic_changes_no_earlier_answer() {
             .filter(|seed| compare(*seed, Some(flaw)).has_halted)
             .count();
         if is_full_sweep() {
-            assert!(halts > 20, "{flaw:?} has halted only {halts} logs");
+            assert!(halts > 20, "{flaw:?} halted only {halts} logs");
         }
     }
 }
 
 #[test]
 fn only_admitted_requests_begin_early() {
-    (0..20).for_each(|seed| {
-        _ = compare_eager(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"))
-    });
+    for seed in 0..20 {
+        _ = compare_eager(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
 }

@@ -1,5 +1,6 @@
-//! How nodes notice that a leader is gone, elect the next one, and answer in place of dead repliers
-//! (docs/internals/protocol/elections.md#leader-dies).
+//! Nodes detect a dead leader, elect the next one, and answer on behalf of dead repliers.
+//!
+//! See docs/internals/protocol/elections.md#leader-dies.
 
 use std::time::Duration;
 
@@ -10,18 +11,16 @@ use simulator::registers::Request::{Add, Get};
 
 use crate::common::{MS, SECOND, US};
 
-/// Time for a few round trips, and for the system to report the end of a process. It is far below
-/// every timeout.
+/// Enough for the OS to report a process exit, plus a few round trips, but far below any timeout.
 const AT_ONCE: Duration = Duration::from_millis(2);
 
-/// The leader and its term.
 fn leader_and_term(s: &Scenario) -> (Option<u16>, u64) {
     let leader = s.leader();
     (leader, leader.map_or(0, |id| s.term(id)))
 }
 
-/// When a leader dies, the system closes its connections, so the other nodes know at once. They ask
-/// for votes in turn. So one election suffices, whatever the size of the group.
+/// Leaders die one after another. The OS closes their connections, so the other nodes notice
+/// immediately. They take turns asking for votes, so one election is enough in a group of any size.
 #[test]
 fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
     for nodes in [3, 5, 9] {
@@ -30,6 +29,7 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
         for round in 1..=u64::from(nodes - 1) / 2 {
             assert_eq!(s.add(1, 1), 2 * round - 1);
             s.run_for(10 * MS);
+
             let (leader, term) = leader_and_term(&s);
             s.node_mut(leader.unwrap()).kill();
             s.client(0).begin(Add(1, 1));
@@ -44,14 +44,11 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies [both are told that they could win, stand in
-/// the same term, and split the votes]
-///
-/// The leader dies, and both other nodes ask each other for a pre-vote. One of them must give way,
-/// so that the first election succeeds.
+/// The leader dies, and both followers ask each other for a pre-vote. If both granted it, they
+/// would campaign in the same term and split the vote, so one must yield.
 #[test]
 fn of_two_possible_candidates_one_gives_way() {
-    // Requests take longer (500 µs) than a node waits for its turn.
+    // Messages take 500 µs, which is longer than a node waits for its turn.
     let slow = |config: &mut simulator::WorldConfig| {
         config.network.latency = simulator::Latency::jittered(500 * US, Duration::ZERO);
     };
@@ -60,6 +57,7 @@ fn of_two_possible_candidates_one_gives_way() {
         let [old, _, _] = s.cast();
         s.add(1, 1);
         s.run_for(10 * MS);
+
         let (_, term) = leader_and_term(&s);
         s.node_mut(old).kill();
         assert_eq!(
@@ -71,39 +69,43 @@ fn of_two_possible_candidates_one_gives_way() {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: a node asked by another node with a shorter
-/// log must campaign at once.
+/// A node must campaign immediately when a node with a shorter log asks for its vote.
 ///
 /// 1. One follower misses an entry.
 /// 2. The leader dies, and that follower asks first.
-/// 3. The other follower must campaign at once and win.
+/// 3. The other follower must campaign without waiting for its turn, and win.
 #[test]
 fn a_node_with_a_longer_log_campaigns_at_once() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
+
     let lost = s.lose("append").to(first);
     s.client(0).begin(Add(1, 1));
     s.client(0).end(1);
+
     s.node_mut(old).kill();
     s.stop(&lost);
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(AT_ONCE, 1);
+
     assert_eq!(s.leader(), Some(second));
     assert_eq!(s.get(1), 3);
 }
 
-/// A connection to the leader breaks although both processes live. One node suspects the leader. No
-/// other node may follow it, and it must give up the suspicion.
+/// A connection to the leader breaks while both processes are alive, so one follower suspects the
+/// leader. The other must not go along with it, and the suspicion must be withdrawn.
 #[test]
 fn a_broken_connection_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     s.run_for(10 * MS);
     let before = leader_and_term(&s);
+
     s.node_mut(other).break_connection(leader);
     assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
+
     assert_eq!(leader_and_term(&s), before);
     let counters = s.counters(other);
     assert_eq!(
@@ -116,14 +118,15 @@ fn a_broken_connection_causes_no_election() {
     s.converge();
 }
 
-/// The connection of an earlier process ends, while another process runs under the same node id.
-/// The nodes must not suspect the running process.
+/// The connection to an earlier process closes while a newer process runs with the same node id.
+/// Nodes must not suspect the running one.
 #[test]
 fn the_end_of_an_earlier_process_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, n2, n3] = s.cast();
     s.run_for(10 * MS);
     let before = leader_and_term(&s);
+
     let member: MemberId = s.host(leader).member().unwrap();
     for id in [n2, n3] {
         s.node_mut(id).notify_exit(member, 7);
@@ -135,17 +138,18 @@ fn the_end_of_an_earlier_process_causes_no_election() {
             (1, 0)
         );
     }
+
     s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
 }
 
-/// The last heartbeat of a dead leader arrives after the system has reported its end. It must not
-/// delay the election.
+/// A dead leader's last heartbeat arrives after the OS has reported its exit.
 #[test]
 fn a_late_heartbeat_does_not_delay_the_election() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
+
     let last = s.hold("heartbeat").from(old);
     s.until("a heartbeat is in flight", |_| last.hits() > 0);
     s.node_mut(old).kill();
@@ -153,40 +157,44 @@ fn a_late_heartbeat_does_not_delay_the_election() {
         let mut others = world.running().into_iter().filter_map(|id| world.node(id));
         others.all(|node| node.counters().leader_suspected_process_ended > 0)
     };
-    s.until("both followers know of the leader's end", suspects);
+    s.until("both followers know that the leader exited", suspects);
+
     s.release(&last);
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(AT_ONCE, 1);
 }
 
-/// A replier dies before it answers, and the clients never retransmit. The leader must answer in
-/// its place, both writes and reads.
+/// A replier dies before it answers, and the client never retransmits. The leader must answer both
+/// writes and reads on its behalf.
 #[test]
 fn the_leader_answers_for_a_dead_replier() {
     for leader_dies in [false, true] {
         let mut s = Scenario::cluster(3).clients_send_once().registers();
         let [leader, follower, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
+
         let dies = if leader_dies { leader } else { follower };
         let lost = s.lose("response").from(dies).to(Party::Client(0));
         s.client(0).begin_many(20, Add(1, 1));
         s.client(0).begin_many(20, Get(1));
         s.run_for(20 * MS);
         assert!(lost.hits() > 0);
+
         s.node_mut(dies).kill();
         s.run_for(AT_ONCE);
         assert_eq!(s.client(0).outstanding(), 0, "leader dies: {leader_dies}");
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: the entries whose replies the dead leader owed
-/// leave a short log as soon as they are applied.
+/// The dead leader still owed some replies, and with a short log, those entries are dropped as soon
+/// as they're applied.
 #[test]
 fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);
     let mut s = setup.clients_send_once().registers();
     let [old, ..] = s.cast::<5>();
     assert_eq!(s.add(1, 1), 1);
+
     s.lose("append_ack").to(old);
     s.client(0).begin_many(10, Add(1, 1));
     s.run_for(2 * MS);
@@ -194,8 +202,8 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     assert_eq!(s.client(0).values(10), (2..=11).collect::<Vec<u64>>());
 }
 
-/// No node is told of the leader's end. They must notice its silence, and elect the next leader
-/// within 16 ms.
+/// Nobody is told that the leader died. The followers must notice its silence, and elect a new
+/// leader within 16 ms.
 #[test]
 fn a_dead_leader_is_replaced_after_silence_alone() {
     let mut s = Scenario::cluster(3)
@@ -204,8 +212,9 @@ fn a_dead_leader_is_replaced_after_silence_alone() {
         .registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    // After 5 s without pauses the nodes expect short silences only.
+    // After 5 s without pauses, the nodes expect only short silences.
     s.run_for(5 * SECOND);
+
     s.node_mut(old).kill();
     s.client(0).begin(Add(1, 1));
     // A tick is 1 ms here.

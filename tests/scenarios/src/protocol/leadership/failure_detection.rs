@@ -1,8 +1,7 @@
-//! A leader that falls silent is replaced soon, and overload never looks like that
-//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
-//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss,
-//! docs/internals/protocol/networks.md#networks-without-multicast). All scenarios have the default
-//! tick of 5 ms.
+//! A leader that goes silent under load is replaced quickly, and overload is never mistaken for
+//! that.
+//!
+//! All scenarios use the default 5 ms tick. See docs/internals/protocol/elections.md#leader-dies.
 
 use std::time::Duration;
 
@@ -13,21 +12,24 @@ use simulator::{NetworkConfig, Party, WorldConfig};
 
 use crate::common::MS;
 
-/// Three nodes with two clients, of which the second has an open session.
+/// Three nodes and two clients. Only the second client has a session.
 fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients(2).with(|config| {
-        (config.node.timing.tick, config.network.in_order) = (5 * MS, true);
-        // Each request is sent once to all nodes, so the load does not depend on the replies.
-        (config.plain_clients, config.client.congestion_control) = (1, false);
+        config.node.timing.tick = 5 * MS;
+        config.network.in_order = true;
+        // Each request is sent once to all nodes, so the load doesn't depend on the replies.
+        config.plain_clients = 1;
+        config.client.congestion_control = false;
     });
     let mut s = setup.clients_send_once().with(change).registers();
+
     let nodes = s.cast();
     assert_eq!(s.client(1).value(Add(1, 1)), 1);
     s.run_for(20 * MS);
     (s, nodes)
 }
 
-/// Sends one write in each of the next milliseconds.
+/// Sends one write per millisecond.
 fn load(s: &mut Scenario, millis: u32) {
     for _ in 0..millis {
         s.client(0).begin(Add(2, 1));
@@ -35,11 +37,15 @@ fn load(s: &mut Scenario, millis: u32) {
     }
 }
 
-/// Pauses some nodes under load.
+/// Pauses `nodes` while the load continues.
 fn stall(s: &mut Scenario, nodes: &[u16], millis: u32) {
-    nodes.iter().for_each(|id| s.node_mut(*id).pause());
+    for id in nodes {
+        s.node_mut(*id).pause();
+    }
     load(s, millis);
-    nodes.iter().for_each(|id| s.node_mut(*id).resume());
+    for id in nodes {
+        s.node_mut(*id).resume();
+    }
 }
 
 fn suspicions(s: &Scenario) -> u64 {
@@ -58,8 +64,7 @@ fn assert_one_election(s: &Scenario, leader: u16) {
     );
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: the leader's machine fails, at any phase of
-/// the ticks. No client retransmits.
+/// The leader's machine fails at each phase of the tick, and no client retransmits.
 #[test]
 fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     for phase in 0..5 {
@@ -71,8 +76,8 @@ fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: three times such a stall is below the short
-/// limit, although some contain three ticks.
+/// Three times an 11 ms stall is still below the short silence limit, even though some of these
+/// stalls span three ticks.
 #[test]
 fn stalls_of_11_ms_do_not_delay_the_failover() {
     let (mut s, [old, ..]) = cluster(|_| {});
@@ -80,13 +85,13 @@ fn stalls_of_11_ms_do_not_delay_the_failover() {
         stall(&mut s, &[old], 11);
         load(&mut s, 20);
     }
+
     s.node_mut(old).pause();
     s.client(1).begin(Add(1, 1));
     s.client(1).end_within(38 * MS, 1);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: followers wait three times as long as a stall
-/// that they remember, and forget it in 20 s.
+/// Followers wait three times as long as the last stall they remember, and forget it within 20 s.
 #[test]
 fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
     for (since, expected) in [(0, 43..48), (20_000, 34..38)] {
@@ -95,11 +100,13 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
         stall(&mut s, &[old], 15);
         s.run_for(since * MS);
         load(&mut s, 20);
+
         s.node_mut(old).pause();
         let began = s.now();
         s.client(1).begin(Add(1, 1));
         s.client(1).end(1);
         let took = s.now().since(began);
+
         assert!(
             expected.contains(&took.as_millis()),
             "{took:?} after {since} ms"
@@ -107,23 +114,23 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies [each long read on the network thread moves the
-/// leader]
+/// Long reads block the network thread. They must not cause a leader change every time.
 #[test]
 fn long_operations_move_the_leader_only_once() {
     let (mut s, [first, ..]) = cluster(|_| {});
     let term = s.term(first);
+
     for _ in 0..4 {
         load(&mut s, 250);
         let leader = s.leader().expect("a node leads");
         stall(&mut s, &[leader], 70);
     }
+
     load(&mut s, 20);
     assert_eq!(s.term(first), term + 1);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: the first pause of a leader is tolerated if it
-/// is shorter than the short limit.
+/// A leader's first pause is tolerated if it's below the short silence limit.
 #[test]
 fn a_first_pause_of_33_ms_causes_no_suspicion() {
     for phase in 0..5 {
@@ -135,8 +142,7 @@ fn a_first_pause_of_33_ms_causes_no_suspicion() {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies [a client that sends only to followers moves
-/// the leader]
+/// A client that sends only to followers must not cause a leader change.
 #[test]
 fn requests_that_reach_only_followers_cause_no_suspicion() {
     let (mut s, [leader, ..]) = cluster(|_| {});
@@ -145,8 +151,8 @@ fn requests_that_reach_only_followers_cause_no_suspicion() {
     assert_eq!(suspicions(&s), 0);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: the leader has a small share of a core, and
-/// its debts to the scheduler grow with the load.
+/// The leader gets only a small share of a core, so the scheduler stalls it for longer as the load
+/// grows.
 #[test]
 fn a_leader_that_stalls_under_load_gets_more_time() {
     let (mut s, [leader, ..]) = cluster(|_| {});
@@ -157,8 +163,8 @@ fn a_leader_that_stalls_under_load_gets_more_time() {
     assert_eq!(suspicions(&s), 0);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies [busy processes appear, and the first long
-/// stall of the leader causes an election]
+/// Busy processes appear on the machine and stall the followers first. The leader's first long
+/// stall must not cause an election.
 #[test]
 fn followers_that_stall_themselves_do_not_shorten_their_wait() {
     let (mut s, [leader, a, b]) = cluster(|_| {});
@@ -168,7 +174,7 @@ fn followers_that_stall_themselves_do_not_shorten_their_wait() {
     assert_eq!(suspicions(&s), 0);
 }
 
-/// Links of 10 Mbit/s, whose queues hold `millis` of traffic.
+/// Limits links to 10 Mbit/s, with queues that hold `millis` of traffic.
 fn narrow(s: &mut Scenario, millis: usize) {
     let bandwidth = Some(10_000_000);
     let queue_max = millis * 1250;
@@ -180,7 +186,7 @@ fn narrow(s: &mut Scenario, millis: usize) {
     });
 }
 
-/// Fills the links of all nodes for `millis`, with datagrams from outside the network.
+/// Fills every node's link with `millis` worth of unrelated datagrams.
 fn burst(s: &mut Scenario, millis: usize) {
     for _ in 0..millis {
         s.network_mut().send_raw_to_group(
@@ -190,47 +196,49 @@ fn burst(s: &mut Scenario, millis: usize) {
     }
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: a queue appears in front of all followers at
-/// once. If it is long, they suspect together. Their pre-votes then wait in the same queues, behind
-/// the packets of the leader.
+/// A queue suddenly builds up in front of all followers. If it's long, they all suspect the leader,
+/// but their pre-votes wait in the same queues, behind the leader's packets.
 #[test]
 fn a_sudden_queue_causes_no_election() {
     for (millis, is_suspected) in [(30, false), (60, true)] {
         let (mut s, [leader, ..]) = cluster(|_| {});
         narrow(&mut s, 100);
         load(&mut s, 20);
+
         let appends = s.hold("append").from(leader);
         load(&mut s, 1);
         burst(&mut s, millis);
         s.release(&appends);
         load(&mut s, 200);
+
         assert_eq!(suspicions(&s) > 0, is_suspected);
         assert_one_election(&s, leader);
     }
 }
 
-/// Makes both followers send a ForwardIds message every 25 ms. The leader answers each with
-/// Fetches, in vain.
+/// Makes both followers send ForwardIds every 25 ms. The leader responds with Fetches, whose
+/// replies are lost.
 fn exchange_forward_ids(s: &mut Scenario, leader: u16) {
     s.lose("request").to(leader);
     s.lose("bodies").to(leader);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: one follower is cut off from the leader, and
-/// asks for pre-votes. The other one receives no heartbeats, but other packets. It must neither
-/// suspect the leader nor vote.
+/// One follower is cut off from the leader and asks for pre-votes. The other receives no
+/// heartbeats, but does receive other packets, so it must neither suspect the leader nor vote.
 #[test]
 fn any_packet_of_the_leader_shows_that_it_lives() {
-    // The leader repeats its Fetches so often that they leave no silence between them.
+    // Retry Fetches often enough that there is no silence between them.
     let (mut s, [leader, cut, other]) =
         cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
     exchange_forward_ids(&mut s, leader);
     load(&mut s, 50);
+
     s.network_mut().block(Party::Node(leader), Party::Node(cut));
     let heartbeats = s.lose("heartbeat");
     load(&mut s, 350);
     s.stop(&heartbeats);
     load(&mut s, 50);
+
     assert_eq!(
         [cut, other].map(|id| s.counters(id).leader_suspected_silent),
         [1, 0]
@@ -238,8 +246,8 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
     assert_one_election(&s, leader);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies [a node that has stopped leading answers
-/// Fetches, and is never replaced]
+/// A node that has stopped leading still sends other packets, which must not keep it from ever
+/// being replaced.
 #[test]
 fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
@@ -250,14 +258,15 @@ fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     assert!(s.leader().is_some_and(|leader| leader != old));
 }
 
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the leader's link drops
-/// all acknowledgements for a while, but ForwardIds messages arrive.
+/// The leader's link drops all acknowledgements for a while, but ForwardIds still arrive. See
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 #[test]
 fn any_packet_of_a_follower_shows_that_it_lives() {
     let (mut s, [leader, ..]) = cluster(|_| {});
     exchange_forward_ids(&mut s, leader);
     s.lose("fetch");
     load(&mut s, 50);
+
     let acks = s.lose("append_ack");
     load(&mut s, 300);
     s.stop(&acks);
@@ -265,8 +274,8 @@ fn any_packet_of_a_follower_shows_that_it_lives() {
     assert_one_election(&s, leader);
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: a leader has a heartbeat and other datagrams
-/// to send at once. The heartbeat leaves first, so a queue that overflows does not drop it.
+/// The leader has a heartbeat and other datagrams ready at the same time. The heartbeat goes first,
+/// so that an overflowing queue doesn't drop it.
 #[test]
 fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     let (mut s, [leader, a, _]) = cluster(|_| {});
@@ -279,8 +288,9 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
             seen.borrow_mut().push((flight.at, flight.what));
             true
         });
+
     for _ in 0..4 {
-        // After the pause, a tick and the repetition of an Append are due together.
+        // After the pause, a tick and an Append retransmission are due together.
         let acks = s.lose("append_ack");
         load(&mut s, 1);
         s.node_mut(leader).pause();
@@ -289,6 +299,7 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
         s.stop(&acks);
         s.run_for(MS);
     }
+
     let kinds = kinds.borrow();
     let together: Vec<_> = kinds
         .windows(2)
@@ -304,23 +315,29 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     );
 }
 
-/// Eight clients without congestion control offer three times as much as the leader can read, and
-/// its socket overflows. The followers are fast. A ninth client only keeps its session alive.
+/// Overflows the leader's socket, while the followers keep up.
+///
+/// Eight clients without congestion control send three times as much as the leader can read. A
+/// ninth only keeps its session alive.
 fn flood_the_leader(time: Duration) -> (Experiment, u16) {
     let mut setup = Setup::new(1, 9, Duration::ZERO);
     let world = &mut setup.world;
-    (world.client.congestion_control, world.client.session_expiry) = (false, Some(200 * MS));
-    (world.network.socket_max, world.read_at_once) = (128 << 10, 8);
+    world.client.congestion_control = false;
+    world.client.session_expiry = Some(200 * MS);
+    world.network.socket_max = 128 << 10;
+    world.read_at_once = 8;
+
     let mut experiment = Experiment::new(&setup);
     let leader = experiment
         .world()
         .leader()
-        .expect("an experiment begins with a leader");
+        .expect("an experiment starts with a leader");
     experiment
         .world_mut()
         .host_mut(leader)
         .settings_mut()
         .datagram_time = MS / 2;
+
     experiment.offer(
         &[Flow {
             clients: 0..8,
@@ -331,8 +348,8 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
     (experiment, leader)
 }
 
-/// docs/internals/protocol/loss.md#missing-body [the leader fetches the requests that it had no
-/// time to read]
+/// The leader must not be made to fetch the requests that it had no time to read. See
+/// docs/internals/protocol/loss.md#missing-body.
 #[test]
 fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
@@ -349,8 +366,8 @@ fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     assert_eq!(experiment.elections(), 0);
 }
 
-/// docs/internals/protocol/services.md#session-updates: keep-alives wait in the leader's socket, or
-/// are dropped there. Followers pass their copies on, to the other socket.
+/// Keep-alives are queued or dropped in the leader's request socket, so followers forward their
+/// copies to its peer socket. See docs/internals/protocol/services.md#session-updates.
 #[test]
 fn an_idle_session_survives_a_flood_of_the_leader() {
     let (experiment, _) = flood_the_leader(600 * MS);
@@ -360,12 +377,9 @@ fn an_idle_session_survives_a_flood_of_the_leader() {
     );
 }
 
-/// docs/internals/protocol/elections.md#leader-dies,
-/// docs/internals/protocol/networks.md#networks-without-multicast: long requests of clients without
-/// congestion control fill all links at once.
-///
-/// docs/internals/protocol/networks.md#networks-without-multicast Without the rule: a full link
-/// drops heartbeats, and copies of all Appends fill it further.
+/// Large requests from clients without congestion control saturate every link, so heartbeats are
+/// dropped. Falling back to unicast copies of every Append would only make that worse. See
+/// docs/internals/protocol/networks.md#networks-without-multicast.
 #[test]
 fn full_links_cause_no_election_and_few_copies() {
     let mut setup = Setup {
@@ -373,9 +387,11 @@ fn full_links_cause_no_election_and_few_copies() {
         ..Setup::new(1, 16, Duration::ZERO)
     };
     setup.world.client.congestion_control = false;
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), 400 << 10);
+    setup.world.network.bandwidth = Some(100_000_000);
+    setup.world.network.queue_max = 400 << 10;
     let mut experiment = Experiment::new(&setup);
     experiment.offer(&[setup.flow(Pace::InFlight(64))], 600 * MS);
+
     let counters = (1..=3)
         .filter_map(|id| experiment.world().node(id))
         .map(|node| *node.counters());
@@ -384,13 +400,15 @@ fn full_links_cause_no_election_and_few_copies() {
         .sum();
     assert!(
         copies <= 120,
-        "{copies} copies are more than one of each heartbeat for each follower"
+        "{copies} copies is more than one per heartbeat and follower"
     );
+
     let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
     let (sent, received) = packets.iter().fold((0, 0), |sum, packets| {
         (sum.0 + packets.sent, sum.1 + packets.received)
     });
-    // ACKs are short, and replace the copies that clients would otherwise send.
+
+    // ACKs don't count, because they're small and save the clients from retransmitting.
     let acks: u64 = experiment
         .world()
         .clients()
@@ -399,7 +417,7 @@ fn full_links_cause_no_election_and_few_copies() {
         .sum();
     assert!(
         (sent - acks) * 4 < received,
-        "the nodes have sent {sent} datagrams, {acks} of them ACKs, and received {received}"
+        "the nodes sent {sent} datagrams, {acks} of them ACKs, and received {received}"
     );
     assert_eq!(experiment.elections(), 0);
 }

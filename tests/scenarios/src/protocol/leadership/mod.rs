@@ -1,4 +1,4 @@
-//! Detection of a failed leader, and the election of the next one.
+//! Detecting a failed leader and electing the next one.
 
 mod elections;
 mod failover;

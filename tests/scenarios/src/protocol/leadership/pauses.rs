@@ -1,6 +1,6 @@
-//! Nodes that do not run for a while: they are stopped, or their machine is overloaded
-//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
-//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
+//! Nodes that don't run for a while, because they're suspended or their machine is overloaded.
+//!
+//! See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND, begin_pair, read_pairs_at_once};
 
-/// docs/internals/protocol/loss.md#missing-body [requests that were ordered long ago are ordered
-/// again]
+/// Requests that were ordered long ago must not be ordered again. See
+/// docs/internals/protocol/loss.md#missing-body.
 ///
-/// 1. The group executes 10 000 requests. Their copies for one follower are late, so it fetches the
+/// 1. The group executes 10,000 requests. One follower's copies are delayed, so it fetches the
 ///    bodies.
-/// 2. The copies arrive while that follower is paused for more than 20 ms. When it reads them, its
-///    log has forgotten the requests.
-/// 3. It must send no ForwardIds messages for them. Otherwise the leader would order them again,
-///    and take itself for deaf.
+/// 2. The copies arrive while that follower is paused for more than 20 ms. By the time it reads
+///    them, the requests have left its log.
+/// 3. It must not send ForwardIds for them, or the leader would order them again and conclude that
+///    it's deaf.
 #[test]
 fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     const MANY: u64 = 10_000;
@@ -29,47 +29,53 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     let [leader, paused, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let before = s.counters(leader).requests_ordered;
+
     let late = s.hold("request").to(paused);
     for _ in 0..MANY / 50 {
         s.client(0).begin_many(50, Add(1, 1));
         s.client(0).end(50);
     }
     s.converge();
+
     s.stop(&late);
     s.node_mut(paused).pause();
     s.release(&late);
     s.run_for(21 * MS);
     s.node_mut(paused).resume();
     s.run_for(500 * MS);
+
     assert_eq!(s.leader(), Some(leader));
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
     assert_eq!(s.counters(leader).leadership_transferred_multicast_lost, 0);
 }
 
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the followers do not run
-/// for longer than an election timeout, but for less time than they would tolerate from a leader.
-/// The leader must stay in office.
-///
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss Without the rule: every
-/// brief pause of all followers causes an election.
+/// All followers pause for longer than an election timeout, but for less than they would tolerate
+/// from a leader. Such brief pauses must not cause elections.
 #[test]
 fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, a, b] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let term = s.term(leader);
+
     for _ in 0..20 {
-        [a, b].into_iter().for_each(|id| s.node_mut(id).pause());
+        for id in [a, b] {
+            s.node_mut(id).pause();
+        }
         s.run_for(60 * MS);
-        [a, b].into_iter().for_each(|id| s.node_mut(id).resume());
+        for id in [a, b] {
+            s.node_mut(id).resume();
+        }
         s.run_for(20 * MS);
     }
+
     assert_eq!((s.leader(), s.term(leader)), (Some(leader), term));
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
-/// waits for a processor for up to `wait`. Returns the number of terms.
+/// Simulates an overloaded machine for 10 minutes, and returns the number of new terms.
+///
+/// Each node runs for up to 20 ms at a time, then waits up to `wait` for a CPU.
 fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
     let mut s: Scenario = Scenario::cluster(3)
         .seed(seed)
@@ -77,6 +83,7 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
         .registers();
     let leader = s.elect();
     let first = s.term(leader);
+
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut next = [Duration::ZERO; 3];
     let mut runs = [true; 3];
@@ -100,13 +107,16 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
         let longest = if runs[which] { 20 * MS } else { wait };
         next[which] = now + longest.mul_f64(rng.random_range(0.0..1.0));
     }
-    (1..=3).for_each(|id| s.node_mut(id).resume());
+
+    for id in 1..=3 {
+        s.node_mut(id).resume();
+    }
     s.converge();
     (1..=3).map(|id| s.term(id)).max().expect("there are nodes") - first
 }
 
-/// docs/internals/protocol/elections.md#leader-dies: idle nodes on an overloaded machine must learn
-/// how long others can be silent, and stop electing leaders in place of living ones.
+/// Idle nodes on an overloaded machine must learn how long their peers can be silent, and stop
+/// replacing leaders that are alive. See docs/internals/protocol/elections.md#leader-dies.
 #[test]
 fn an_overloaded_machine_causes_few_elections() {
     for seed in sample(1..=3, 1) {
@@ -116,8 +126,8 @@ fn an_overloaded_machine_causes_few_elections() {
     }
 }
 
-/// docs/internals/protocol/aggregator.md: a leader that does not run for a while must not blame the
-/// aggregator for that. The AggCommit is in its socket.
+/// A leader that was paused must not blame the aggregator, whose AggCommit is waiting in its
+/// socket. See docs/internals/protocol/aggregator.md.
 #[test]
 fn a_leader_that_did_not_run_keeps_its_aggregator() {
     let setup = Scenario::cluster(5).with(|config| {
@@ -132,19 +142,21 @@ fn a_leader_that_did_not_run_keeps_its_aggregator() {
             .node(leader)
             .is_some_and(|node| node.counters().aggregator_arms_confirmed > 0)
     });
+
     for _ in 0..20 {
         let sent = s.watch("append").from(leader);
         begin_pair(&mut s, 0, Add(1, 1));
         let is_ordered = s.run_until(100 * MS, |_| sent.hits() > 0);
-        assert!(is_ordered, "n{leader} leads no longer");
+        assert!(is_ordered, "n{leader} is no longer the leader");
         s.stop(&sent);
         s.node_mut(leader).pause();
         s.run_for(8 * MS);
         s.node_mut(leader).resume();
         s.client(0).end(2);
     }
-    // The simulator lets a timeout come between two datagrams that wait in a socket. After one miss
-    // the leader is lenient enough.
+
+    // The simulator can fire a timeout between two queued datagrams. After one miss, the leader is
+    // lenient enough.
     let missed = s.counters(leader).agg_commits_missed;
     assert!(missed <= 1, "the aggregator was abandoned {missed} times");
 }

@@ -1,4 +1,6 @@
-//! Members whose addresses change (docs/internals/protocol/networks.md#members-that-move).
+//! Members whose addresses change.
+//!
+//! See docs/internals/protocol/networks.md#members-that-move.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -13,8 +15,8 @@ use simulator::{Flight, World};
 
 use crate::common::MS;
 
-/// docs/internals/protocol/networks.md#members-that-move: each node gets another address in turn,
-/// while clients send requests. No request fails, and the log states the new addresses.
+/// Each node moves to a new address in turn, under load. No request may fail, and the log must
+/// record the new addresses.
 #[test]
 fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     for is_durable in [false, true] {
@@ -23,6 +25,7 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
             .clients(2)
             .registers();
         s.elect();
+
         let mut count = 0;
         for id in 1..=3 {
             s.node_mut(id).move_host();
@@ -39,21 +42,22 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
                     Outcome::Ok(_)
                 ));
             }
-            s.until("the log states the new address", states_addresses);
+            s.until("the log records the new address", states_addresses);
         }
+
         assert_eq!(s.get(1), count);
         s.converge();
     }
 }
 
-/// docs/internals/protocol/networks.md#members-that-move: all nodes have other addresses after a
-/// restart. Each node knows those of the others from its configuration alone.
+/// All nodes restart at new addresses, and can only find each other through their configuration.
 #[test]
 fn a_restarted_group_finds_itself_at_new_addresses() {
     let mut s = Scenario::cluster(3).durable().registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(300 * MS);
+
     for id in 1..=3 {
         s.node_mut(id).kill();
         s.node_mut(id).move_host();
@@ -66,19 +70,21 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
             s.node_mut(to).tell_address(of);
         }
     }
+
     s.until("a node leads", |world| world.leader().is_some());
-    s.until("the log states the new addresses", states_addresses);
+    s.until("the log records the new addresses", states_addresses);
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// docs/internals/protocol/networks.md#members-that-move [a stranger repeats a member's datagram
-/// from its own address, and the group sends everything for that member to the stranger]
+/// An attacker replays a member's datagram from its own address. The group must not redirect that
+/// member's traffic to it.
 #[test]
 fn a_repeated_datagram_does_not_move_a_member() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
+
     let thief = Address::v4(Ipv4Addr::new(10, 9, 0, 9), 9100);
     let seen = Rc::new(RefCell::new(None));
     let there = Rc::clone(&seen);
@@ -89,21 +95,21 @@ fn a_repeated_datagram_does_not_move_a_member() {
     s.watch("append_ack").from(follower).to(leader).which(keep);
     s.run_for(100 * MS);
     let packet = seen.take().expect("a follower acknowledges heartbeats");
+
     let to = peer_address(leader);
     s.network_mut().send_raw(thief, to, packet);
     s.run_for(100 * MS);
     assert_eq!(
         s.network_mut().mailbox(thief).len(),
         1,
-        "the stranger gets one question"
+        "the attacker gets one challenge"
     );
     assert_eq!(s.add(1, 1), 2);
     s.run_for(100 * MS);
     assert_eq!(s.network_mut().mailbox(thief).len(), 0, "and nothing else");
 }
 
-/// docs/internals/protocol/networks.md#members-that-move [a NAT gives each reply of a member
-/// another port]
+/// A NAT gives each of a member's replies a different source port.
 #[test]
 fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     let mut s = Scenario::cluster(3).registers();
@@ -117,10 +123,12 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
             *there.borrow_mut() = Some(flight.packet.to_vec());
             true
         });
+
     s.node_mut(follower).move_host();
-    s.until("the log states the new address", states_addresses);
+    s.until("the log records the new address", states_addresses);
     let mut located = seen.take().expect("the member has proved its address");
-    let mut questions = 0;
+
+    let mut challenges = 0;
     for port in 9100..9110 {
         let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
         s.network_mut()
@@ -129,44 +137,49 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
         let Some(locate) = s.network_mut().mailbox(source).pop() else {
             break;
         };
-        questions += 1;
-        // The number is the end of a Locate, and has the same place in a Located.
+        challenges += 1;
+        // The number is the last field of a Locate, and is at the same offset in a Located.
         let number = locate.len() - 8..locate.len();
         located[number.clone()].copy_from_slice(&locate[number]);
     }
     assert_eq!(
-        questions, 1,
-        "only the first wrong number causes another question"
+        challenges, 1,
+        "only the first wrong number causes another challenge"
     );
 }
 
-/// docs/internals/protocol/networks.md#members-that-move: all nodes move at once while they run, in
-/// a network without multicast. Only the name server knows where they are, and the gateway does not
-/// ask it.
+/// All running nodes move at the same time, in a network without multicast. Only the name server
+/// knows where they are, and the gateway doesn't query it.
 #[test]
 fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
     let mut s = Scenario::cluster(3)
-        .with(|config| (config.unicast, config.gateway) = (true, Some(Default::default())))
+        .with(|config| {
+            config.unicast = true;
+            config.gateway = Some(Default::default());
+        })
         .registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
-    (1..=3).for_each(|id| s.node_mut(id).move_host());
+
+    for id in 1..=3 {
+        s.node_mut(id).move_host();
+    }
     s.run_for(500 * MS);
     s.cluster_mut().publish_addresses();
     assert_eq!(s.add(1, 1), 2);
-    s.until("the log states the new addresses", states_addresses);
+    s.until("the log records the new addresses", states_addresses);
     s.until("the gateway knows them", |world| {
         world.gateway().is_some_and(|gateway| gateway.epoch() > 1)
     });
 }
 
-/// docs/internals/protocol/networks.md#members-that-move, docs/internals/protocol/restart.md: a new
-/// container has the name of a member, but not its state.
+/// A new container has a member's name, but not its state. See docs/internals/protocol/restart.md.
 #[test]
 fn a_process_without_state_is_refused_at_a_new_address() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     s.run_for(300 * MS);
+
     s.node_mut(follower).kill();
     s.node_mut(follower).move_host();
     s.node_mut(follower).start();

@@ -1,5 +1,8 @@
-//! Processes that have forgotten their promises: where their copies of entries could count without
-//! a check, and how they learn that they are refused (docs/internals/protocol/restart.md).
+//! Processes that have forgotten their promises.
+//!
+//! Their copies of entries must not count towards a commit, either directly or through the
+//! aggregator, and they must learn that they're refused even if the members have moved. See
+//! docs/internals/protocol/restart.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,19 +17,22 @@ use simulator::{Flight, Party};
 use super::address_changes::states_addresses;
 use crate::common::{MS, begin_pair, call_pair, read_pairs_at_once};
 
-/// docs/internals/protocol/normal-case.md#commit [a process without the state of its predecessor
-/// receives late Appends of a deposed leader]
+/// A process that lost its predecessor's state receives delayed Appends from a deposed leader, and
+/// must not commit them. See docs/internals/protocol/normal-case.md#commit.
 ///
 /// 1. The leader is cut off, and appends an entry that no follower receives.
-/// 2. The followers elect another leader, and commit another entry at that index.
+/// 2. The followers elect another leader, and commit a different entry at that index.
 /// 3. One of them restarts without its state, or with a stale store.
-/// 4. All that the first leader has ever sent to that node arrives again, also its PeerHelloAck.
+/// 4. Everything that the first leader ever sent to that node arrives again, including its
+///    PeerHelloAck.
 #[test]
 fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     for is_durable in [false, true] {
-        // In this mode the bodies are in the Appends, so these alone are enough.
-        let setup = Scenario::cluster(3)
-            .with(|config| (config.node.mode, config.node.durable) = (Mode::Raft, is_durable));
+        // In this mode Appends carry the bodies, so replaying them is enough.
+        let setup = Scenario::cluster(3).with(|config| {
+            config.node.mode = Mode::Raft;
+            config.node.durable = is_durable;
+        });
         let mut s = setup.registers();
         let sent = Rc::new(RefCell::new(Vec::new()));
         let recorded = Rc::clone(&sent);
@@ -41,6 +47,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         s.run_for(100 * MS);
         let shared = s.last(deposed);
         let copy = is_durable.then(|| s.host(forgets).volume().copy());
+
         for id in [forgets, other] {
             s.lose("*").from(deposed).to(id);
             s.lose("*").from(id).to(deposed);
@@ -54,7 +61,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
             s.disk_mut(forgets).put_back(copy);
         }
         s.network_mut().isolate(forgets, &[]);
-        // The last messages of the new leader must not reach the next process.
+        // The new leader's last messages must not reach the next process.
         s.run_for(MS);
         s.node_mut(forgets).start();
         for (_, _, packet) in sent
@@ -65,6 +72,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
             s.network_mut()
                 .send_raw(peer_address(deposed), peer_address(forgets), packet);
         }
+
         s.run_for(5 * MS);
         assert!(
             s.last(forgets) > shared,
@@ -74,18 +82,20 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     }
 }
 
-/// docs/internals/protocol/aggregator.md [a stale store has the boot id that the aggregator
-/// expects]
+/// A stale store still has the boot id that the aggregator expects. See
+/// docs/internals/protocol/aggregator.md.
 #[test]
 fn a_stale_store_does_not_count_through_the_aggregator() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+        config.node.mode = Mode::HovercraftPlusPlus;
+        config.aggregators = 1;
         config.node.durable = true;
         read_pairs_at_once(config);
     });
     let mut s = setup.registers();
     let [leader, forgets, other] = s.cast();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 1);
+
     s.node_mut(forgets).kill();
     s.node_mut(forgets).start();
     s.run_for(100 * MS);
@@ -95,10 +105,12 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     s.run_for(100 * MS);
     s.node_mut(forgets).kill();
     s.disk_mut(forgets).put_back(copy);
-    // Only the aggregator hears the stale store, and the entry is on no other follower.
+
+    // Only the aggregator hears the stale store, and no other follower gets the entry.
     s.lose("*").from(forgets).not_to(Party::Aggregator(0));
     s.lose("append").to(other);
     s.node_mut(forgets).start();
+
     let before = s.last(leader);
     begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(10 * MS);
@@ -106,8 +118,10 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     assert_eq!((s.commit(leader), s.commit(forgets)), (before, before));
 }
 
-/// Moves the leader and a follower. Then the third node returns without its state, or with a copy
-/// of its data from before the moves. Returns that node, which is not started yet.
+/// Moves the leader and one follower, then kills the third node and makes it forget that.
+///
+/// It either loses its state or is rolled back to a copy from before the moves. Returns that node,
+/// still stopped.
 fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     let mut s = Scenario::cluster(3)
         .with(|config| config.node.durable = is_durable)
@@ -115,11 +129,13 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     let [leader, forgets, other] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let copy = is_durable.then(|| s.host(forgets).volume().copy());
+
     for id in [other, leader] {
         s.node_mut(id).move_host();
-        s.until("the log states the new address", states_addresses);
+        s.until("the log records the new address", states_addresses);
     }
     s.run_for(100 * MS);
+
     s.node_mut(forgets).kill();
     if let Some(copy) = copy {
         s.disk_mut(forgets).put_back(copy);
@@ -127,8 +143,7 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     (s, forgets)
 }
 
-/// docs/internals/protocol/restart.md [the members have moved, so their refusals come from
-/// strangers]
+/// The members have moved, so their refusals come from addresses that the process doesn't know.
 #[test]
 fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     for is_durable in [true, false] {
@@ -147,8 +162,8 @@ fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     }
 }
 
-/// docs/internals/protocol/messages.md [a question is refused, and the refusal is answered with the
-/// same question]
+/// A query is refused, and the refusal must not trigger the same query again. See
+/// docs/internals/protocol/messages.md.
 #[test]
 fn refusals_of_strangers_cause_no_endless_exchange() {
     for is_durable in [true, false] {
@@ -156,9 +171,10 @@ fn refusals_of_strangers_cause_no_endless_exchange() {
         s.lose("located|members").to(forgets);
         let heartbeats = s.watch("heartbeat").to(forgets);
         let refusals = s.watch("refused").to(forgets);
+
         s.node_mut(forgets).start();
         s.run_for(200 * MS);
-        // Each heartbeat of a stranger causes one question, which is refused.
+        // Each heartbeat from an unknown address causes one query, which is refused.
         assert!(
             (1..2 * heartbeats.hits()).contains(&refusals.hits()),
             "{refusals:?} for {heartbeats:?}"

@@ -1,5 +1,6 @@
-//! The start of a node over the network (docs/internals/protocol/restart.md), and the backups of
-//! several timelines.
+//! Bootstrapping nodes over the network, and choosing between backups from different timelines.
+//!
+//! See docs/internals/protocol/restart.md.
 
 use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::NodeId;
@@ -22,8 +23,7 @@ fn has_voters(world: &World, count: usize) -> bool {
         && world.running().len() == count
 }
 
-/// Starts a node again with the options of its first start. Its configuration lists only the first
-/// members.
+/// Restarts a node with its original options, so its configuration lists only the founding members.
 fn restart(s: &mut Scenario, id: u16) {
     s.node_mut(id).kill();
     s.node_mut(id).start_with(Launch {
@@ -38,16 +38,18 @@ fn wipe(s: &mut Scenario, id: u16) {
     restart(s, id);
 }
 
-/// Three nodes that wait for `cluster init`.
+/// Three nodes waiting for `cluster init`.
 fn waiting() -> Scenario {
     Scenario::cluster(3)
         .with(|config| {
-            (config.node.durable, config.waits_for_init, config.operators) = (true, true, 1)
+            config.node.durable = true;
+            config.waits_for_init = true;
+            config.operators = 1;
         })
         .registers()
 }
 
-/// Runs `cluster init` with a configuration of the first members.
+/// Runs `cluster init` with a configuration that lists the founding members.
 fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, InitError> {
     let node = |id| ConfiguredNode {
         node: NodeId(id),
@@ -55,6 +57,7 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
         joins: false,
     };
     let nodes = Vec::from_iter((1..=s.config().nodes).map(node));
+
     let mut terminal = Terminal::new(Purpose::Members);
     terminal.start(s, "init", None, async move |operator| {
         operator.init(&nodes, without, 5 * SECOND).await
@@ -67,32 +70,45 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
     }
 }
 
-/// docs/internals/protocol/restart.md [a cluster has grown, the first members lose their disks, and
-/// the others pause]
+/// After a cluster has grown, founding members lose their disks while the other nodes are paused.
+/// They must not found a second cluster.
 #[test]
 fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     for (first, all, wiped) in [(3, 3, &[2, 3][..]), (3, 5, &[2, 3]), (1, 3, &[1])] {
         let setup = Scenario::cluster(first).with(|config| {
-            (config.node.durable, config.spares, config.operators) = (true, all - first, 1)
+            config.node.durable = true;
+            config.spares = all - first;
+            config.operators = 1;
         });
         let mut s = setup.registers();
         assert_eq!(s.add(1, 1), 1);
-        (first + 1..=all).for_each(|id| s.node_mut(id).start_with(Launch::default()));
+        for id in first + 1..=all {
+            s.node_mut(id).start_with(Launch::default());
+        }
         s.until("the cluster has grown", |world| {
             has_voters(world, all.into())
         });
+
         let others: Vec<u16> = (1..=all).filter(|id| !wiped.contains(id)).collect();
-        others.iter().for_each(|id| s.node_mut(*id).pause());
-        wiped.iter().for_each(|id| wipe(&mut s, *id));
+        for id in &others {
+            s.node_mut(*id).pause();
+        }
+        for id in wiped {
+            wipe(&mut s, *id);
+        }
         s.run_for(2 * SECOND);
         assert_eq!(s.running(), others);
-        others.iter().for_each(|id| s.node_mut(*id).resume());
+
+        for id in &others {
+            s.node_mut(*id).resume();
+        }
         if all > 3 || first == 1 {
             s.until("the nodes have returned", |world| {
                 has_voters(world, all.into())
             });
             assert_eq!(s.get(1), 1);
         }
+
         assert!(matches!(
             init(&mut s, &[]),
             Err(InitError::HasData(NodeId(1)))
@@ -100,15 +116,18 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     }
 }
 
-/// docs/internals/protocol/restart.md [only node 1 knows the entry]
+/// Only the unreachable node 1 still has the entry, so `init` would lose it.
 #[test]
 fn init_fails_while_a_node_is_silent() {
     let mut s = Scenario::cluster(3)
         .with(|config| config.operators = 1)
         .registers();
     assert_eq!(s.add(1, 1), 1);
+
     s.network_mut().isolate(1, &[]);
-    [2, 3].into_iter().for_each(|id| restart(&mut s, id));
+    for id in [2, 3] {
+        restart(&mut s, id);
+    }
     assert!(matches!(init(&mut s, &[]), Err(InitError::Silent(silent)) if silent == [NodeId(1)]));
     assert!(matches!(
         init(&mut s, &[NodeId(1), NodeId(2)]),
@@ -117,15 +136,19 @@ fn init_fails_while_a_node_is_silent() {
     assert_eq!(s.running(), [1]);
 }
 
-/// docs/internals/protocol/restart.md [the configuration lists nodes 1 to 3, and the group has
-/// moved to nodes 4 to 6]
+/// The group has moved to nodes that the configuration doesn't list, for example from nodes 1 to 3
+/// to nodes 4 to 6.
 #[test]
 fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     let mut s = Scenario::cluster(1)
-        .with(|config| (config.spares, config.operators) = (1, 1))
+        .with(|config| {
+            config.spares = 1;
+            config.operators = 1;
+        })
         .registers();
     s.node_mut(2).start_with(Launch::default());
     s.until("the cluster has grown", |world| has_voters(world, 2));
+
     restart(&mut s, 1);
     s.run_for(SECOND);
     assert!(matches!(
@@ -134,27 +157,28 @@ fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     ));
 }
 
-/// docs/internals/protocol/restart.md: a node without which the cluster has begun takes its place
-/// when it starts.
+/// A node that was left out of `init` takes its place in the cluster when it starts.
 #[test]
 fn init_begins_without_a_minority() {
     let mut s = waiting();
     s.node_mut(1).kill();
+
     s.cluster_mut().permit_founding();
     init(&mut s, &[NodeId(1)]).unwrap();
     assert_eq!(s.add(1, 1), 1);
+
     restart(&mut s, 1);
     s.until("the node runs", |world| has_voters(world, 3));
     assert_eq!(s.node(1).unwrap().me().incarnation().0, 1);
     s.converge();
 }
 
-/// docs/internals/protocol/restart.md: the command reaches only the first node, and its operator
-/// goes away.
+/// The command reaches only the first node before the operator disconnects.
 #[test]
 fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     let mut s = waiting();
     s.cluster_mut().permit_founding();
+
     let operator = Party::Client(1);
     let node = |id| ConfiguredNode {
         node: NodeId(id),
@@ -165,17 +189,20 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     terminal.start(&mut s, "init", None, async move |operator| {
         operator.init(&[1, 2, 3].map(node), &[], 5 * SECOND).await
     });
+
     while s.running().is_empty() {
         terminal.poll(&mut s);
         s.run_for(100 * US);
     }
-    (1..=3).for_each(|id| s.network_mut().block(operator, Party::Node(id)));
+
+    for id in 1..=3 {
+        s.network_mut().block(operator, Party::Node(id));
+    }
     assert_eq!(s.running(), [1]);
     s.until("all nodes run", |world| has_voters(world, 3));
 }
 
-/// docs/internals/protocol/restart.md: a permanent learner that loses its disk does not return as a
-/// voter.
+/// A permanent learner that loses its disk must not come back as a voter.
 #[test]
 fn a_learner_without_data_stays_a_learner() {
     let mut s = Scenario::cluster(3)
@@ -185,6 +212,7 @@ fn a_learner_without_data_stays_a_learner() {
     s.repeat("the learner is admitted", |world| {
         world.cluster_mut().admit(4, false)
     });
+
     restart(&mut s, 4);
     s.until("the node runs", |world| world.node(4).is_some());
     let (id, member) = s.nodes().members().unwrap().of_node(NodeId(4)).unwrap();
@@ -194,28 +222,32 @@ fn a_learner_without_data_stays_a_learner() {
     );
 }
 
-/// docs/internals/protocol/restart.md [the node takes the identity that its lost disk had]
+/// If the node trusted the deposed leader, it would reuse the incarnation that was on its lost
+/// disk.
 #[test]
 fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     let mut s = Scenario::cluster(5).durable().registers();
     let [deposed, wiped, ..] = s.cast::<5>();
     assert_eq!(s.add(1, 1), 1);
-    // Its clock stands still, so it leads for itself while the others replace a member.
+
+    // Stop its clock, so that it still believes it leads while the others replace a member.
     s.clocks_mut().set_back(Party::Node(deposed), 100 * SECOND);
     s.network_mut().isolate(deposed, &[]);
     wipe(&mut s, wiped);
     s.until("the second incarnation votes", |world| {
         world.node(wiped).is_some() && world.nodes().members_settled()
     });
+
     s.network_mut().reconnect();
     let others: Vec<u16> = (1..=5)
         .filter(|id| ![deposed, wiped].contains(id))
         .collect();
-    others
-        .iter()
-        .for_each(|id| s.network_mut().isolate(*id, &others));
+    for id in &others {
+        s.network_mut().isolate(*id, &others);
+    }
     wipe(&mut s, wiped);
     s.run_for(100 * MS);
+
     s.network_mut().heal();
     s.clocks_mut().let_run();
     s.until("the node runs", |world| world.node(wiped).is_some());
@@ -223,8 +255,8 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     assert_eq!(s.get(1), 1);
 }
 
-/// docs/internals/protocol/clusters.md#timelines [a restore takes a backup from before an earlier
-/// restore, because its index is higher]
+/// A backup from before an earlier restore can have the highest index, but that doesn't make it the
+/// latest. See docs/internals/protocol/clusters.md#timelines.
 #[test]
 fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     let backup = |s: &mut Scenario| {
@@ -238,16 +270,23 @@ fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
             written_us,
         }
     };
+
     let mut s = Scenario::cluster(3)
         .with(|config| config.operators = 1)
         .registers();
     let first = backup(&mut s);
-    (1..=20).for_each(|n| assert_eq!(s.add(1, 1), n));
+    for n in 1..=20 {
+        assert_eq!(s.add(1, 1), n);
+    }
     let second = backup(&mut s);
-    (1..=3).for_each(|id| restart(&mut s, id));
+
+    for id in 1..=3 {
+        restart(&mut s, id);
+    }
     s.cluster_mut().permit_founding();
     init(&mut s, &[]).unwrap();
     let third = backup(&mut s);
+
     assert!(third.index < second.index);
     assert_eq!(
         latest(&[first, second, third], |backup| *backup),

@@ -1,5 +1,6 @@
-//! Clusters that share addresses, and nodes with different configurations
-//! (docs/internals/protocol/clusters.md#cluster-id, docs/internals/protocol/upgrades.md#settings).
+//! Clusters that share addresses, and nodes whose configurations differ.
+//!
+//! See docs/internals/protocol/clusters.md#cluster-id.
 
 use std::time::Duration;
 
@@ -15,9 +16,8 @@ use simulator::world::peer_address;
 
 const OTHER: ClusterId = ClusterId(9 << 32 | 9);
 
-/// docs/internals/protocol/clusters.md#cluster-id: a node was restored from a backup at its old
-/// address. It has another cluster, so its refusals have no effect. Within one cluster a refusal
-/// still stops a node.
+/// A node restored from a backup runs at its old address. It belongs to a different cluster, so its
+/// refusals must be ignored, while a refusal from the same cluster still stops a node.
 #[test]
 fn a_refusal_of_another_cluster_stops_no_node() {
     let mut s = Scenario::cluster(3).registers();
@@ -25,6 +25,7 @@ fn a_refusal_of_another_cluster_stops_no_node() {
     let ours = envelope(&mut s, "append", leader);
     let theirs = envelope(&mut s, "append_ack", other);
     assert!(ours.cluster.is_complete() && ours.cluster == theirs.cluster);
+
     let refused = Message::Refused(Refused {
         reason: Refusal::OtherProcess,
         boot_id: ours.boot_id,
@@ -44,6 +45,7 @@ fn a_refusal_of_another_cluster_stops_no_node() {
     );
     assert_eq!(s.counters(leader).peer_messages_ignored_other_cluster, 1);
     assert_eq!(s.get(1), 2);
+
     send(
         &mut s,
         other,
@@ -54,8 +56,7 @@ fn a_refusal_of_another_cluster_stops_no_node() {
     assert!(s.host(leader).stopped().is_some());
 }
 
-/// docs/internals/protocol/clusters.md#cluster-id: a client asks for the cluster first, and then
-/// names it in every request.
+/// A client first asks for the cluster id, and then includes it in every request.
 #[test]
 fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
     let mut s = Scenario::cluster(3)
@@ -68,9 +69,11 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
     let requests = s
         .watch("request")
         .which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+
     assert_eq!(s.add(1, 1), 1);
     assert_eq!(s.add(1, 1), 2);
     s.stop(&requests);
+
     let cluster = s.node(1).map(|node| node.cluster().0);
     let mut named = 0;
     for packet in seen.try_iter() {
@@ -81,13 +84,15 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
             extensions.admin || extensions.cluster == cluster,
             "{extensions:?}"
         );
-        named += u32::from(extensions.cluster.is_some());
+        if extensions.cluster.is_some() {
+            named += 1;
+        }
     }
     assert!(named > 0);
 }
 
-/// docs/internals/protocol/upgrades.md#settings: only the log determines how many sessions there
-/// are.
+/// The session limit comes from the log, not from a node's configuration. See
+/// docs/internals/protocol/upgrades.md#settings.
 #[test]
 fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).durable().registers();
@@ -98,6 +103,7 @@ fn replicas_with_different_configurations_stay_equal() {
         ..SessionLimits::default()
     });
     s.node_mut(other).start();
+
     for round in 1..=3 {
         for client in 0..3 {
             assert_eq!(s.client(client).value(Add(client as u64, 1)), round);
@@ -106,8 +112,8 @@ fn replicas_with_different_configurations_stay_equal() {
     s.converge();
 }
 
-/// docs/internals/protocol/divergence.md#panics: the decision to skip an entry must come before any
-/// node executes it.
+/// An entry can only be skipped before any node has executed it. See
+/// docs/internals/protocol/divergence.md#panics.
 #[test]
 fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();
@@ -118,7 +124,7 @@ fn an_executed_entry_cannot_be_skipped() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// Tells the leader to skip the entry of a write that was answered.
+/// Asks the leader to skip a write that was already answered.
 fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
     assert_eq!(s.add(1, 1), 1);
     s.converge();
@@ -135,16 +141,18 @@ fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
     })
 }
 
-/// Returns the envelope of the next message of this kind from a node.
+/// Captures the envelope of the next `kind` message that `from` sends.
 fn envelope(s: &mut Scenario, kind: &'static str, from: u16) -> Envelope {
     let (sender, captured) = std::sync::mpsc::channel();
     let sent = s
         .watch(kind)
         .from(from)
         .which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+
     s.add(1, 1);
     s.until("the message is sent", |_| sent.hits() > 0);
     s.stop(&sent);
+
     let packet = captured.recv().unwrap();
     Message::parse(&packet[HEADER_LEN..].to_vec().into())
         .unwrap()

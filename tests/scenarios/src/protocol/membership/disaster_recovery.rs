@@ -1,6 +1,6 @@
-//! When `cluster recover` may act, and when it must not
-//! (docs/internals/protocol/clusters.md#timelines,
-//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
+//! `cluster recover` arrives late, or while the group still has a leader.
+//!
+//! See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 
 use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::NodeId;
@@ -14,7 +14,7 @@ use simulator::world::{Launch, request_address};
 use crate::common::{MS, SECOND};
 use crate::protocol::operator::group;
 
-/// Returns three durable voters, a spare host, and an operator.
+/// Three durable voters, a spare host and an operator.
 fn cluster() -> Scenario {
     group(3, 1)
         .durable()
@@ -45,8 +45,8 @@ fn await_no_leader(s: &mut Scenario, id: u16) {
     });
 }
 
-/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes Without the rule: a copy
-/// of `recover` arrives during a later partition, and two clusters acknowledge writes.
+/// A delayed copy of `recover` arrives during a later partition. If it took effect, two clusters
+/// would acknowledge writes.
 #[test]
 fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     let mut s = Scenario::cluster(3).durable().registers();
@@ -54,6 +54,7 @@ fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     s.node_mut(first).kill();
     s.node_mut(second).kill();
     await_no_leader(&mut s, survivor);
+
     let mut copies = LateCommands::default();
     copies.withhold(&s, survivor, AdminCommand::Recover(survivor.into()));
     s.node_mut(survivor).recover().unwrap();
@@ -85,8 +86,8 @@ fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     );
 }
 
-/// docs/internals/protocol/restart.md Without the rule: only the survivor is cut off, and the
-/// majority continues beside it.
+/// The supposed survivor is merely cut off, so recovering it would create a second cluster next to
+/// the majority. See docs/internals/protocol/restart.md.
 #[test]
 fn recover_is_refused_while_another_node_reports_a_leader() {
     let mut s = cluster();
@@ -117,7 +118,7 @@ fn a_learner_forgets_a_silent_leader_and_does_not_block_recover() {
     s.converge();
     assert!(s.node(4).unwrap().consensus().leader().is_some());
 
-    // An isolated process exits unnoticed, so only its silence tells the learner.
+    // Nobody notices when an isolated process exits, so the learner can only go by its silence.
     for id in [leader, follower] {
         s.network_mut().isolate(id, &[]);
         s.node_mut(id).kill();

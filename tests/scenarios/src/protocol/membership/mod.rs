@@ -1,4 +1,4 @@
-//! Clusters that form, and nodes that join, leave, move or return.
+//! Forming a cluster, and nodes that join, leave, move or come back.
 
 mod address_changes;
 mod amnesia;

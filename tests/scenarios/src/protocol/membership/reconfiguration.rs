@@ -1,5 +1,6 @@
-//! Membership changes: nodes that join, leave, are replaced, or return without their state
-//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership).
+//! Nodes that join, leave, are replaced, or come back without their state.
+//!
+//! See docs/internals/protocol/membership.md#membership and docs/internals/protocol/restart.md.
 
 use std::time::Duration;
 
@@ -19,9 +20,8 @@ use crate::protocol::operator::{
     Load, admit, group, lead, outstanding, remove, settle, settle_except, voters,
 };
 
-/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
-/// docs/internals/protocol/membership.md#membership: a new node catches up from the log, from the
-/// first entry on, while the group works. Then it becomes a voter.
+/// A new node replays the log from the first entry while the group keeps working, and then becomes
+/// a voter. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 #[test]
 fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     let mut s = group(3, 1).registers();
@@ -29,6 +29,7 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     for round in 1..=300 {
         assert_eq!(s.add(1, 1), round);
     }
+
     let me = admit(&mut s, 4);
     assert_eq!(me, MemberId::new(NodeId(4), Incarnation(1)));
     s.client(0).begin_many(100, Add(1, 1));
@@ -36,10 +37,12 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     s.client(0).end(100);
     s.converge();
     assert_eq!(voters(&s), [1, 2, 3, 4]);
-    // Node 4 counts now: two of four nodes are not a majority.
+
+    // Node 4 now counts, so two nodes are no longer a majority.
     s.node_mut(leader).kill();
     s.until_another_leads(leader);
     assert_eq!(s.get(1), 400);
+
     let follower = if s.leader() == Some(n2) { n3 } else { n2 };
     s.node_mut(follower).kill();
     s.run_for(500 * MS);
@@ -48,8 +51,8 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     assert_eq!(outstanding(&s), 1, "two of four nodes cannot commit");
 }
 
-/// docs/internals/protocol/membership.md#membership: a learner that is not to be promoted gets the
-/// whole log, but its acknowledgements do not count, and it never leads.
+/// A permanent learner receives the whole log, but its acknowledgements don't count and it never
+/// leads.
 #[test]
 fn learners_neither_vote_nor_lead() {
     let mut s = group(2, 2).registers();
@@ -63,6 +66,7 @@ fn learners_neither_vote_nor_lead() {
     settle(&mut s);
     s.converge();
     assert_eq!(voters(&s), [1, 2]);
+
     s.node_mut(other).kill();
     s.client(0).begin(Add(1, 1));
     s.run_for(300 * MS);
@@ -71,13 +75,13 @@ fn learners_neither_vote_nor_lead() {
         1,
         "one of two voters cannot commit, whatever learners acknowledge"
     );
+
     s.node_mut(leader).kill();
     s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "learners do not lead");
 }
 
-/// docs/internals/protocol/membership.md#membership: a removed follower is told and stops. The
-/// other nodes are not affected.
+/// A removed follower is notified and stops, without disturbing the other nodes.
 #[test]
 fn a_removed_follower_is_told_and_stops() {
     let mut s = group(3, 0).registers();
@@ -85,12 +89,14 @@ fn a_removed_follower_is_told_and_stops() {
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, leaves);
     s.client(0).end(20);
+
     s.until("the removed node stops", |world| {
         matches!(
             world.host(leaves).stopped(),
             Some(StopReason::Removed { .. })
         )
     });
+
     let term = s.term(leader);
     s.run_for(SECOND);
     assert_eq!(
@@ -102,8 +108,8 @@ fn a_removed_follower_is_told_and_stops() {
     s.converge();
 }
 
-/// docs/internals/protocol/membership.md#membership: a node is removed while it is cut off. When it
-/// returns it asks for votes. It must be told of its removal, and cause no election.
+/// A node is removed while it's cut off, and asks for votes when it comes back. It must be told
+/// that it was removed, without causing an election.
 #[test]
 fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
@@ -114,11 +120,13 @@ fn a_node_removed_while_cut_off_causes_no_election() {
         }
         .registers();
         let [leader, leaves, _] = s.cast();
+
         s.network_mut().isolate(leaves, &[]);
         remove(&mut s, leaves);
         assert_eq!(s.add(1, 1), 1);
         s.run_for(300 * MS);
         let term = s.term(leader);
+
         s.network_mut().heal();
         s.until("the removed node stops", |world| {
             matches!(
@@ -132,6 +140,7 @@ fn a_node_removed_while_cut_off_causes_no_election() {
             (Some(leader), term),
             "there was no election"
         );
+
         if is_durable {
             s.node_mut(leaves).start();
             s.until("the removed node stops again", |world| {
@@ -142,12 +151,12 @@ fn a_node_removed_while_cut_off_causes_no_election() {
     }
 }
 
-/// docs/internals/protocol/membership.md#membership [a voter that was removed has the longest log,
-/// and refuses its vote to those who are left]
+/// A removed voter has the longest log. If it refused its vote, the remaining node could never
+/// lead.
 ///
-/// 1. One of two nodes is removed. The leader crashes before the last step of the change is on its
-///    disk.
-/// 2. After its restart the leader needs the vote of the removed node.
+/// 1. One of two voters is removed. The leader crashes before the last step of the change reaches
+///    its disk.
+/// 2. After restarting, the leader needs the removed node's vote.
 /// 3. It must get the vote and complete the removal.
 #[test]
 fn a_leader_that_forgot_a_removal_can_complete_it() {
@@ -155,12 +164,13 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
     for seed in 0..10 {
         let mut s = group(2, 1).durable().seed(seed).registers();
         let [leader, leaves] = s.cast();
-        // With this learner the leader continues to send its Appends to all nodes.
+        // The learner keeps the leader sending its Appends to all nodes.
         s.repeat("a learner is admitted", |world| {
             world.cluster_mut().admit(3, false)
         });
         assert_eq!(s.add(1, 1), 1);
         s.converge();
+
         s.host_mut(leader).volume_mut().set_speed(DiskConfig {
             latency: 20 * MS,
             jitter: Duration::ZERO,
@@ -171,37 +181,38 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
             Ok(members.of_node(NodeId(leaves)).is_none().then_some(()))
         });
         s.run_for(MS);
+
         s.node_mut(leader).kill();
         s.node_mut(leader).start();
-        forgotten += u32::from(
-            s.node(leader)
-                .expect("the node runs")
-                .membership()
-                .of_node(NodeId(leaves))
-                .is_some(),
-        );
+        let membership = s.node(leader).expect("the node runs").membership();
+        if membership.of_node(NodeId(leaves)).is_some() {
+            forgotten += 1;
+        }
+
         assert_eq!(s.add(1, 1), 2);
         s.until("the removal is complete", |world| {
             world.nodes().members_settled()
         });
         assert_eq!(voters(&s), [leader]);
     }
-    // The entry may also have reached the disk although it was not synced. So not every seed loses
-    // it.
+
+    // An unsynced entry may still reach the disk, so not every seed loses it.
     assert!((1..10).contains(&forgotten), "{forgotten}");
 }
 
-/// docs/internals/protocol/membership.md#membership: a leader that is to be removed transfers
-/// leadership first. The operator repeats the command until it is done.
+/// A leader that is asked to remove itself hands over first. The operator retries until the removal
+/// is done.
 #[test]
 fn a_leader_transfers_leadership_before_it_is_removed() {
     let mut s = group(3, 0).registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
+
     assert_eq!(s.cluster_mut().remove(old), Err(CommandError::NotNow));
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, old);
     s.client(0).end(20);
+
     assert_eq!(voters(&s), [n2, n3]);
     s.until("the removed node stops", |world| {
         world.host(old).stopped().is_some()
@@ -214,24 +225,24 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
     );
 }
 
-/// docs/internals/protocol/membership.md#membership: one of three nodes is dead. It is removed, and
-/// another node takes its place.
+/// One of three nodes is dead. It's removed, and a new node takes its place.
 #[test]
 fn a_dead_node_can_be_replaced() {
     let mut s = group(3, 1).registers();
     let [_, dead, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
+
     s.node_mut(dead).kill();
     remove(&mut s, dead);
     admit(&mut s, 4);
     settle(&mut s);
+
     assert_eq!(voters(&s).len(), 3);
     assert_eq!(s.add(1, 1), 2);
     s.converge();
 }
 
-/// docs/internals/protocol/membership.md#membership: all three nodes are replaced, one after the
-/// other, under load. No operation may be lost or executed twice.
+/// All three nodes are replaced in turn, under load. No operation may be lost or executed twice.
 #[test]
 fn all_nodes_can_be_replaced_under_load() {
     for seed in sample(0..5, 1) {
@@ -242,6 +253,7 @@ fn all_nodes_can_be_replaced_under_load() {
                 .with(|config| config.network.loss = 0.01);
             let mut s = if is_durable { setup.durable() } else { setup }.registers();
             s.elect();
+
             let mut load = Load::default();
             for old in 1..=3 {
                 load.more(&mut s);
@@ -252,6 +264,7 @@ fn all_nodes_can_be_replaced_under_load() {
                 remove(&mut s, old);
                 s.node_mut(old).kill();
             }
+
             load.finish(&mut s);
             settle(&mut s);
             assert_eq!(voters(&s), [4, 5, 6], "seed {seed}");
@@ -260,8 +273,8 @@ fn all_nodes_can_be_replaced_under_load() {
     }
 }
 
-/// docs/internals/protocol/restart.md: a restarted in-memory node joins as its next incarnation,
-/// catches up and votes. The group does not wait for the promises of the earlier incarnation.
+/// A restarted in-memory node joins as its next incarnation, catches up and votes. The group
+/// doesn't rely on what the earlier incarnation promised.
 #[test]
 fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     let mut s = group(3, 0).registers();
@@ -274,13 +287,14 @@ fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
         settle(&mut s);
         s.converge();
     }
+
     // The group needs this node's vote now.
     s.node_mut(other).kill();
     assert_eq!(s.add(1, 1), 4);
 }
 
-/// docs/internals/protocol/membership.md#membership: at no moment of a replacement do the members
-/// count as ready, and no other node may stop.
+/// An operator must not stop the next node in the middle of a replacement, so the group never
+/// reports itself ready until the new node is a voter.
 #[test]
 fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     let mut s = group(3, 0).registers();
@@ -298,6 +312,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     s.until("all members are ready", |world| {
         overview(world).unready(None).is_empty()
     });
+
     s.node_mut(forgets).kill();
     for step in 0.. {
         assert!(step < 100_000, "the node becomes ready");
@@ -305,6 +320,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
             _ = s.cluster_mut().admit(forgets, true);
         }
         s.run_for(5 * US);
+
         let has_vote = s.node(forgets).is_some_and(|node| {
             node.committed_membership()
                 .get(node.me())
@@ -321,12 +337,13 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
             break;
         }
     }
+
     s.node_mut(other).kill();
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// docs/internals/protocol/membership.md#membership: a new node that has executed everything is not
-/// ready while it cannot get its vote. A permanent learner needs none.
+/// A new node that has caught up still isn't ready until it has been promoted. A permanent learner
+/// needs no promotion.
 #[test]
 fn a_node_that_waits_for_its_vote_is_not_ready() {
     let mut s = group(3, 2).registers();
@@ -339,8 +356,9 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
             .node(4)
             .is_some_and(|node| node.ready_until().is_some())
     });
+
     admit(&mut s, 5);
-    // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
+    // Without a majority, the leader can't commit the promotion, but it still sends heartbeats.
     let held = [n2, n3].map(|voter| s.hold("append_ack").from(voter));
     let status = |world: &World| world.node(5).expect("the node runs").status(world.now());
     s.until("the new node has executed the log", |world| {
@@ -348,15 +366,18 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
     });
     assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));
     assert_eq!(s.node(5).expect("the node runs").ready_until(), None);
-    held.iter().for_each(|rule| s.release(rule));
+
+    for rule in &held {
+        s.release(rule);
+    }
     s.until("the new node is ready", |world| {
         status(world).unready().is_none()
     });
     assert_eq!(voters(&s), [1, 2, 3, 5]);
 }
 
-/// docs/internals/protocol/restart.md: a leader restarts without its state, in memory or because
-/// its disk was replaced. It must be able to rejoin, and to lead again.
+/// A leader loses its state, because it ran in memory or its disk was replaced. It must be able to
+/// rejoin and lead again.
 #[test]
 fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     for is_durable in [false, true] {
@@ -368,29 +389,33 @@ fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
         .registers();
         let [old, _, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
+
         s.node_mut(old).kill();
         if is_durable {
             s.disk_mut(old).replace();
         }
         s.until_another_leads(old);
+
         admit(&mut s, old);
         settle(&mut s);
         assert_eq!(s.add(1, 1), 2);
         s.converge();
         assert_eq!(voters(&s), [1, 2, 3]);
+
         lead(&mut s, old);
         assert_eq!(s.add(1, 1), 3, "the node leads as its next incarnation");
         s.converge();
     }
 }
 
-/// docs/internals/protocol/restart.md: two of three nodes have lost their state. The third one must
-/// decide nothing alone, and the two must decide nothing without it.
+/// Two of three nodes lose their state. The third must not commit anything alone, nor the other two
+/// without it.
 #[test]
 fn a_majority_that_lost_its_state_decides_nothing() {
     let mut s = group(3, 0).registers();
     let [remembers, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
+
     s.node_mut(n2).kill();
     s.node_mut(n3).kill();
     s.client(0).begin(Add(1, 1));
@@ -405,7 +430,8 @@ fn a_majority_that_lost_its_state_decides_nothing() {
     }
     assert_eq!(outstanding(&s), 1, "nothing can be committed");
     assert_eq!(s.commit(remembers), s.node(remembers).unwrap().applied());
-    // The two nodes start under their old identities. The third node must refuse them.
+
+    // The two nodes start with their old identities, which the third must refuse.
     s.node_mut(n2).start();
     s.node_mut(n3).start();
     s.until("both nodes are refused and stop", |world| {
@@ -414,12 +440,12 @@ fn a_majority_that_lost_its_state_decides_nothing() {
     assert_eq!(outstanding(&s), 1);
 }
 
-/// docs/internals/protocol/membership.md#membership: a group grows from one node to five and
-/// shrinks to one again, under load.
+/// A group grows from one node to five and shrinks back to one, under load.
 #[test]
 fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
     let mut s = group(1, 4).clients(2).registers();
     s.elect();
+
     let mut load = Load::default();
     for id in 2..=5 {
         load.more(&mut s);
@@ -427,23 +453,26 @@ fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
         settle(&mut s);
         assert_eq!(voters(&s).len(), usize::from(id));
     }
+
     load.more(&mut s);
     for id in 1..=4 {
         remove(&mut s, id);
         load.more(&mut s);
     }
+
     load.finish(&mut s);
     assert_eq!((voters(&s), s.leader()), (vec![5], Some(5)));
 }
 
-/// docs/internals/protocol/membership.md#membership: impossible changes are refused, and the error
-/// names the reason.
+/// A change would remove the last voter, refers to an unknown node or an address in use, or
+/// overlaps another change. Each error must say why.
 #[test]
 fn impossible_changes_are_refused_with_a_reason() {
     let mut s = group(1, 2).registers();
     s.elect();
     let because = |error: ChangeError| CommandError::Change(error);
     let [n1, n2] = [1, 2].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+
     assert_eq!(
         s.cluster_mut().remove(1),
         Err(because(ChangeError::LastVoter(n1)))
@@ -456,6 +485,7 @@ fn impossible_changes_are_refused_with_a_reason() {
         s.cluster_mut().request_transfer(Some(9)),
         Err(because(ChangeError::Unknown(NodeId(9))))
     );
+
     s.repeat("the node is admitted", |world| {
         world.cluster_mut().admit(2, false)
     });
@@ -472,12 +502,14 @@ fn impossible_changes_are_refused_with_a_reason() {
         Err(because(ChangeError::LastVoter(n1))),
         "a learner does not count as a voter"
     );
+
     remove(&mut s, 2);
     s.node_mut(2).kill();
     admit(&mut s, 2);
     settle(&mut s);
-    // While a change is in progress, others are refused. It cannot be committed without the
-    // acknowledgements of node 2.
+
+    // Other changes are refused while one is in progress. This one can't commit without node 2's
+    // acknowledgements.
     let acks = s.lose("append_ack").from(2);
     assert_eq!(s.cluster_mut().admit(3, true), Ok(None));
     assert_eq!(
@@ -492,21 +524,25 @@ fn impossible_changes_are_refused_with_a_reason() {
     settle_except(&mut s, 3);
 }
 
-/// docs/internals/protocol/membership.md#membership: one of three nodes is dead. Another one cannot
-/// be removed, because the remaining node would not be a majority.
+/// With one of three nodes dead, removing another would leave no working majority.
 #[test]
 fn a_removal_that_would_leave_no_majority_is_refused() {
     let mut s = group(3, 0).registers();
     let [leader, dead, other] = s.cast();
     s.node_mut(dead).kill();
     s.run_for(200 * MS);
+
     let refused = s.cluster_mut().remove(other);
     assert!(
-        matches!(refused, Err(CommandError::Change(ChangeError::NoQuorum(id, 1, 2))) if id.node() == NodeId(other)),
+        matches!(
+            refused,
+            Err(CommandError::Change(ChangeError::NoQuorum(id, 1, 2))) if id.node() == NodeId(other)
+        ),
         "{refused:?}"
     );
     assert_eq!(s.add(1, 1), 1, "the group still works");
-    // The same holds for a new leader, which has not noticed yet that a node is missing.
+
+    // The same applies to a new leader that hasn't yet noticed the dead node.
     s.cluster_mut().request_transfer(Some(other)).unwrap();
     let new = s.until_another_leads(leader);
     assert!(s.cluster_mut().remove(leader).is_err());
@@ -514,8 +550,8 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes: a backup of a deposed
-/// leader would lack the writes of its successor.
+/// A backup taken from a deposed leader would miss its successor's writes. See
+/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 #[test]
 fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     let mut s = group(3, 0).registers();
@@ -528,14 +564,15 @@ fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
         Overview::new(node(leader).members_report(), statuses.collect())
     };
     assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
-    // The followers take the broken connections for the end of the leader, and elect another at
-    // once.
+
+    // Broken connections look like the leader exited, so the followers elect another immediately.
     s.network_mut().isolate(old, &[]);
-    (1..=3)
-        .filter(|id| *id != old)
-        .for_each(|id| s.node_mut(id).break_connection(old));
+    for id in (1..=3).filter(|id| *id != old) {
+        s.node_mut(id).break_connection(old);
+    }
     s.until_another_leads(old);
     assert_eq!(s.add(1, 1), 1);
+
     let overview = seen_at(&s, old, &[old]);
     let status = overview
         .leader()

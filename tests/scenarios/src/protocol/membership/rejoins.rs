@@ -1,5 +1,6 @@
-//! Nodes that rejoin, and then meet the data or the log entries of an earlier incarnation
-//! (docs/internals/protocol/restart.md).
+//! Nodes that rejoin, and then encounter the data or log entries of an earlier incarnation.
+//!
+//! See docs/internals/protocol/restart.md.
 
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::membership::UNCLAIMED;
@@ -14,7 +15,7 @@ use simulator::{Flight, Party};
 use crate::common::MS;
 use crate::protocol::operator::{admit, remove, settle};
 
-/// Returns a durable cluster in which register 1 has the value 1, and one of its followers.
+/// Returns a durable cluster with register 1 set to 1, and one of its followers.
 fn cluster_and_follower() -> (Scenario, u16) {
     let mut s = Scenario::cluster(3).durable().registers();
     let [_, follower, _] = s.cast();
@@ -23,7 +24,7 @@ fn cluster_and_follower() -> (Scenario, u16) {
     (s, follower)
 }
 
-/// Starts a node with the data of an earlier incarnation, and waits until the group has stopped it.
+/// Starts a node with an earlier incarnation's data, and waits until the group stops it.
 #[track_caller]
 fn start_superseded(s: &mut Scenario, id: u16) {
     s.node_mut(id).start();
@@ -49,7 +50,7 @@ fn stores_set_aside(s: &Scenario) -> u64 {
     s.counter_totals()["stale_stores_set_aside"]
 }
 
-/// Returns whether a datagram belongs to an operation, rather than to a query or a keep-alive.
+/// Whether a datagram is part of an operation, rather than a query or keep-alive.
 fn is_of_operation(flight: &Flight<'_>) -> bool {
     let header = Header::parse(&Packet::new_checked(&flight.packet[..]).unwrap()).unwrap();
     header
@@ -80,8 +81,8 @@ fn a_returned_volume_is_set_aside_and_its_node_admitted_again() {
     assert_eq!(s.get(1), 2);
 }
 
-/// The process without the volume dies after the removal of its predecessor has started, and before
-/// it is added itself.
+/// The process without the volume dies after its predecessor's removal has started, but before it's
+/// added itself.
 #[test]
 fn a_returned_volume_rejoins_if_its_successor_is_only_awaited() {
     let (mut s, id) = cluster_and_follower();
@@ -143,7 +144,7 @@ fn a_rejoined_node_answers_the_entries_of_its_predecessor_only_if_they_are_retra
     let [_, id, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
 
-    // The client acknowledges none of these replies, so they stay in the cache of its session.
+    // The client never acknowledges these replies, so they stay in its session's cache.
     let client = Party::Client(0);
     let replies = s
         .watch("response")

@@ -1,5 +1,7 @@
-//! Schedules of congestion control (docs/internals/protocol/flow-control.md) that the swarm seldom
-//! or never has.
+//! Congestion control schedules that the swarm rarely or never generates.
+//!
+//! Clients time out, pause, or run into their own bursts and copies. See
+//! docs/internals/protocol/flow-control.md.
 
 use std::time::Duration;
 
@@ -13,22 +15,25 @@ use simulator::{Party, Registers};
 
 use crate::common::{MS, SECOND, US};
 
-/// docs/internals/protocol/flow-control.md: the leader does not order a request whose client has
-/// given up, and ordered entries run.
+/// The leader drops a request whose client has timed out, but an entry that is already ordered
+/// still runs.
 ///
-/// 1. The first write fills the leader's window, and its execution takes longer than the client
-///    waits.
-/// 2. The second write waits in the leader's queue until the client has given it up.
+/// 1. The first write fills the leader's window, and takes longer to execute than the client waits.
+/// 2. The second write stays in the leader's queue until the client abandons it.
 #[test]
 fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.client.timeout, config.node.limits.window_entries_max) = (20 * MS, 1);
+        config.client.timeout = 20 * MS;
+        config.node.limits.window_entries_max = 1;
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_time = 80 * MS);
+
+    for id in 1..=3 {
+        s.host_mut(id).settings_mut().service_time = 80 * MS;
+    }
     s.client(0).begin_many(2, Add(1, 1));
     assert!(
         s.client(0)
@@ -36,35 +41,39 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
             .iter()
             .all(|completion| completion.outcome == Outcome::Unknown)
     );
+
     s.run_for(400 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2);
     assert!(s.counters(leader).requests_refused_given_up > 0);
 }
 
-/// docs/internals/protocol/flow-control.md [a lock holder pauses, and its keep-alive waits behind
-/// the pause]
-///
-/// No write of a client is answered, as in a cluster that is far behind. So the client pauses for
-/// longer than its session lasts without a keep-alive.
+/// None of a client's writes are answered, as if the cluster were far behind, so it pauses for
+/// longer than its session's expiry. Keep-alives must not wait for the pause, or a lock holder
+/// would lose its locks.
 #[test]
 fn a_client_that_pauses_keeps_its_session() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.client.timeout, config.client.session_expiry) = (600 * MS, Some(200 * MS));
+        config.client.timeout = 600 * MS;
+        config.client.session_expiry = Some(200 * MS);
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.add(1, 1), 1);
+
     let write = Add(1, 1).encode();
     s.lose("request")
         .which(move |flight| flight.packet.ends_with(&write));
-    // The first operation that is given up causes no pause.
-    (0..2).for_each(|_| assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown));
+    // The first timeout doesn't cause a pause yet.
+    for _ in 0..2 {
+        assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown);
+    }
     assert!(
         s.clients()
             .iter()
             .all(|client| client.core().window() < 1.0),
         "the client does not pause"
     );
+
     s.run_for(1_000 * MS);
     assert_eq!(
         s.applier(leader)
@@ -76,8 +85,8 @@ fn a_client_that_pauses_keeps_its_session() {
     );
 }
 
-/// docs/internals/protocol/flow-control.md [keep-alives take effect and their replies are lost, and
-/// the client drops its locks]
+/// Keep-alives take effect, but their replies are lost. The client must not discard its session,
+/// and its locks with it.
 #[test]
 fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     let mut s = Scenario::cluster(3)
@@ -85,11 +94,13 @@ fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
         .registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.add(1, 1), 1);
+
     let lost = s.lose("response");
     s.run_for(300 * MS);
     s.client(0).begin(Add(1, 1));
     s.run_for(300 * MS);
     s.stop(&lost);
+
     assert_eq!(s.client(0).values(1), [2]);
     assert!(
         s.clients()
@@ -106,14 +117,16 @@ fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     );
 }
 
-/// Lets clients keep 200 operations ready, and checks that they wait there and not in the cluster.
+/// Keeps 200 operations ready in each client, and asserts that they queue there rather than in the
+/// cluster.
 fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
-    // Timeouts would shrink the windows too, and hide a missing signal.
+    // Timeouts also shrink the window, which would hide a missing congestion signal.
     setup.world.client.retransmit_min = 500 * MS;
     let mut experiment = Experiment::new(&setup);
     let flows = [setup.flow(Pace::InFlight(200))];
     experiment.offer(&flows, 800 * MS);
     let span = experiment.offer(&flows, 200 * MS);
+
     let measured = experiment.measure(&span, 0);
     assert!(
         measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min,
@@ -121,53 +134,49 @@ fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
     );
 }
 
-/// docs/internals/protocol/flow-control.md: the service is the limit, so requests wait after they
-/// are committed.
+/// The service is the bottleneck, so requests queue after they commit.
 #[test]
 fn clients_slow_down_for_a_queue_before_the_service() {
     assert_short_queue(Setup::new(1, 4, MS / 2), 1_500.0);
 }
 
-/// docs/internals/protocol/flow-control.md: the processor is the limit, so requests wait in the
-/// sockets of the node.
+/// The CPU is the bottleneck, so requests queue in the node's sockets.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_socket() {
     let mut setup = Setup {
         datagram_time: MS / 5,
         ..Setup::new(1, 4, Duration::ZERO)
     };
-    (setup.world.nodes, setup.world.read_at_once) = (1, 8);
+    setup.world.nodes = 1;
+    setup.world.read_at_once = 8;
     assert_short_queue(setup, 1_500.0);
 }
 
-/// docs/internals/protocol/flow-control.md: a link is the limit, and its queue is so long that it
-/// loses nothing. No request is marked.
+/// A link is the bottleneck, and its queue is too long to drop anything. No request is marked.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_network() {
     let mut setup = Setup {
         len: 1_200,
         ..Setup::new(1, 4, Duration::ZERO)
     };
-    (setup.world.nodes, setup.world.network.bandwidth) = (1, Some(20_000_000));
+    setup.world.nodes = 1;
+    setup.world.network.bandwidth = Some(20_000_000);
     assert_short_queue(setup, 1_200.0);
 }
 
-/// Turns a setup into that of an unreplicated node.
+/// Changes `setup` to a single unreplicated node.
 fn alone(mut setup: Setup) -> Setup {
-    (
-        setup.world.nodes,
-        setup.world.node.mode,
-        setup.world.client.fan_out,
-    ) = (1, Mode::Unreplicated, Route::Sticky);
+    setup.world.nodes = 1;
+    setup.world.node.mode = Mode::Unreplicated;
+    setup.world.client.fan_out = Route::Sticky;
     setup
 }
 
-/// docs/internals/protocol/flow-control.md [each request is ordered just before its deadline, and
-/// none is answered in time]
+/// If every request were ordered just before its deadline, none would be answered in time.
 ///
-/// The service needs 25 ms, and 300 clients offer 18 times as much as it can do. They give up after
-/// a second, so even their longest pauses leave an overload. The nodes need the first requests to
-/// learn how slow the service is.
+/// The service takes 25 ms, and 300 clients offer 18 times its capacity. They time out after a
+/// second, so even their longest pauses leave it overloaded. The nodes learn how slow the service
+/// is from the first requests.
 #[test]
 fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut writes = Setup::new(1, 300, 25 * MS);
@@ -181,6 +190,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
         class: Class::Read,
         ..writes.clone()
     });
+
     for (setup, capacity) in sample(
         [(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)],
         1,
@@ -189,6 +199,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
         let flows = [setup.flow(Pace::Rate(18.0 * capacity))];
         experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
         experiment.offer(&flows, 2500 * MS);
+
         let start = experiment.world().now();
         let mut unready = None;
         for _ in 0..15 {
@@ -197,6 +208,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
             let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
             unready = unready.or((1..=world.hosts()).find_map(|id| status(id)?.unready()));
         }
+
         let measured = experiment.measure(&(start..experiment.world().now()), 0);
         println!("{measured}");
         assert!(measured.goodput() > 0.7 * capacity, "{measured}");
@@ -204,16 +216,18 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
     }
 }
 
-/// docs/internals/protocol/loss.md#retransmission [a queue of reads multiplies itself]
-///
-/// A read takes longer than several timeouts of its client. Its first reply is lost.
+/// A read takes several of its client's retransmission timeouts, and its first reply is lost. If
+/// every copy were executed, a queue of reads would multiply itself. See
+/// docs/internals/protocol/loss.md#retransmission.
 #[test]
 fn an_unreplicated_node_executes_a_waiting_read_once() {
     let setup = Scenario::cluster(1).with(|config| {
-        (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky);
+        config.node.mode = Mode::Unreplicated;
+        config.client.fan_out = Route::Sticky;
     });
     let mut s = setup.registers();
     assert_eq!(s.add(1, 1), 1);
+
     s.host_mut(1).settings_mut().service_time = 100 * MS;
     let copies = s.watch("request");
     let lost = s.lose("*").from(1);
@@ -222,6 +236,7 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
     s.stop(&lost);
     s.client(0).end(1);
     s.run_for(1000 * MS);
+
     assert!(copies.hits() > 2, "{}", copies.hits());
     assert_eq!(
         s.applier(1)
@@ -232,7 +247,7 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
     );
 }
 
-/// Returns a lone client whose requests have 4 kB, on links of 22 Mbit/s with distant followers.
+/// A single client with 4 kB requests, on 22 Mbit/s links with distant followers.
 fn narrow_and_distant(seed: u64) -> Setup {
     let follower_distance = 6_654 * US;
     let mut setup = Setup {
@@ -240,16 +255,20 @@ fn narrow_and_distant(seed: u64) -> Setup {
         follower_distance,
         ..Setup::new(seed, 1, Duration::ZERO)
     };
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(22_000_000), 300_000);
-    (setup.datagram_time, setup.world.client.timeout) = (Duration::ZERO, 600 * MS);
+    setup.world.network.bandwidth = Some(22_000_000);
+    setup.world.network.queue_max = 300_000;
+    setup.datagram_time = Duration::ZERO;
+    setup.world.client.timeout = 600 * MS;
     setup.as_shipped()
 }
 
-/// Offers 1.5 times `capacity` operations per second, and checks that two thirds of it are used.
+/// Offers 1.5 times `capacity` operations per second, and asserts that two thirds of the capacity
+/// is used.
 fn assert_link_is_used(setup: &Setup, capacity: f64) {
     let mut experiment = Experiment::new(setup);
     let flows = [setup.flow(Pace::Rate(1.5 * capacity))];
-    // Short requests give each path a base that no long one reaches.
+
+    // Small requests give each path a baseline delay that large ones can't match.
     let short = |in_flight| {
         [Flow {
             len: SHORT,
@@ -260,13 +279,16 @@ fn assert_link_is_used(setup: &Setup, capacity: f64) {
     experiment.offer(&short(49), Duration::ZERO);
     experiment.offer(&flows, 1_000 * MS);
     let span = experiment.offer(&flows, 1_500 * MS);
+
     let measured = experiment.measure(&span, 0);
     assert!(measured.goodput() > capacity * 2.0 / 3.0, "{measured}");
 }
 
-/// docs/internals/protocol/flow-control.md Without the rule: a lone client without multicast uses a
-/// quarter of a narrow link. The swarm found this with seed 655504125382. Its leader is the first
-/// node, which gets each packet before the followers.
+/// Without multicast, a single client that mistook its own copies for a queue would use only a
+/// quarter of a slow link.
+///
+/// The swarm found this with seed 655504125382, where the leader is the first node, and so gets
+/// each packet before the followers.
 #[test]
 fn a_client_does_not_take_its_own_copies_for_a_queue() {
     let mut setup = narrow_and_distant(655504125382);
@@ -274,8 +296,8 @@ fn a_client_does_not_take_its_own_copies_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
-/// docs/internals/protocol/flow-control.md: the leader is the last node to get each packet, and its
-/// requests follow those of two followers.
+/// Here the leader is the last node to get each packet, so its copy queues behind those for both
+/// followers.
 #[test]
 fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
     let mut setup = narrow_and_distant(1_040_287_813_045);
@@ -283,8 +305,8 @@ fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
-/// docs/internals/protocol/flow-control.md Without the rule: a node answers direct reads in bursts,
-/// and their client uses a third of a narrow link.
+/// A node answers direct reads in bursts. A client that mistook those for a queue would use only a
+/// third of a slow link.
 #[test]
 fn a_client_does_not_take_its_own_bursts_for_a_queue() {
     assert_link_is_used(
@@ -296,10 +318,10 @@ fn a_client_does_not_take_its_own_bursts_for_a_queue() {
     );
 }
 
-/// Timeout of the clients in [`overloaded_processors`].
+/// Client timeout in [`overloaded_processors`].
 const INTERVAL: Duration = Duration::from_millis(600);
 
-/// Lets 32 clients offer ten times as much as the processors can do without bundles.
+/// Sets up 32 clients that offer ten times as much as the CPUs can handle without bundles.
 fn overloaded_processors(
     seed: u64,
     class: Class,
@@ -314,17 +336,15 @@ fn overloaded_processors(
     }
     .as_shipped();
     let world = &mut setup.world;
-    (
-        world.read_at_once,
-        world.client.timeout,
-        world.client.direct_reads,
-    ) = (8, INTERVAL, false);
+    world.read_at_once = 8;
+    world.client.timeout = INTERVAL;
+    world.client.direct_reads = false;
     world.client.session_expiry = Some(SECOND);
     (Experiment::new(&setup), [setup.flow(Pace::Rate(rate))])
 }
 
-/// docs/internals/protocol/flow-control.md: equal clients get equal shares. The swarm found this
-/// with the seeds 18442242781727721216 and 62404375474.
+/// Identical clients must get equal shares. The swarm found this with seeds 18442242781727721216
+/// and 62404375474.
 #[test]
 #[ignore = "second tier"]
 fn clients_do_not_split_into_those_with_bundles_and_those_without() {
@@ -333,6 +353,7 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
     {
         let (mut experiment, flows) = overloaded_processors(1, class, datagram_micros, rate);
         experiment.offer(&flows, 5 * INTERVAL);
+
         let bundles = |experiment: &Experiment| -> Vec<u64> {
             experiment
                 .world()
@@ -350,16 +371,15 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
                 .all(|(after, before)| after > before),
             "{class:?}"
         );
-        // A client may pause for 1.5 s after a bundle, so shares are equal only over several
-        // pauses.
+
+        // A client may pause for 1.5 s after a bundle, so shares only even out over several pauses.
         let span = experiment.offer(&flows, 8 * INTERVAL);
         let measured = experiment.measure(&span, 0);
         assert!(measured.fairness() >= 0.85, "{measured}");
     }
 }
 
-/// docs/internals/protocol/flow-control.md: a sudden overload never stops all replies. The same
-/// seeds had 0.6 s without any.
+/// The seeds from the previous test went 0.6 s without a single reply.
 #[test]
 fn a_sudden_overload_does_not_stop_all_answers() {
     let (mut experiment, flows) = overloaded_processors(1, Class::Read, 179, 23_250.0);

@@ -1,4 +1,6 @@
-//! Simulated clusters behind a gateway (docs/internals/protocol/flow-control.md).
+//! Simulated clusters behind a gateway.
+//!
+//! See docs/internals/protocol/flow-control.md.
 
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ fn behind_a_gateway(
     })
 }
 
-/// Submits `each` operations at every client. Returns how many of them were answered within 20 s.
+/// Submits `each` operations on every client, and returns how many are answered within 20 s.
 fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     for _ in 0..each {
         for client in 0..clients {
@@ -36,6 +38,7 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
                 .submit(class_of(request), request.encode());
         }
     }
+
     let mut sum = 0;
     let total = each * clients as u64;
     world.run_until(20 * SECOND, |world| {
@@ -55,13 +58,15 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
 fn every_request_passes_the_gateway_and_returns_its_credit() {
     for unicast in [false, true] {
         let mut world = behind_a_gateway(1, 1024, |config| {
-            (config.clients, config.unicast) = (4, unicast)
+            config.clients = 4;
+            config.unicast = unicast;
         });
         world.elect();
         assert_eq!(answered(&mut world, 4, 50), 200);
         converge(&mut world);
         assert_eq!(call(&mut world, 0, Get(1)), 200);
         world.run_for(100 * MS);
+
         let gateway = world.gateway().unwrap();
         let credits = gateway.credits();
         // 200 writes, one session for each of the 4 clients, and the last read.
@@ -96,6 +101,7 @@ fn without_feedback_credits_return_at_the_deadline() {
         .network_mut()
         .lose_when(|flight| flight.what == "feedback");
     assert_eq!(answered(&mut world, 1, 20), 20);
+
     world.run_for(100 * MS);
     let gateway = world.gateway().unwrap();
     assert_eq!(
@@ -122,6 +128,7 @@ fn credits_held_by_a_dead_replier_return() {
     let mut world = behind_a_gateway(5, 8, |config| config.clients = 4);
     let leader = world.elect();
     assert_eq!(answered(&mut world, 4, 5), 20);
+
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     world
         .network_mut()
@@ -137,11 +144,11 @@ fn credits_held_by_a_dead_replier_return() {
         answered(&mut world, 4, 20) >= 80,
         "operations submitted before the node died are answered too"
     );
+
     world.run_for(2 * SECOND);
     assert_eq!(world.gateway().unwrap().in_flight(), 0);
 }
 
-/// Runs of the swarm, each with a gateway.
 #[test]
 fn swarm_runs_behind_gateways_are_clean() {
     for number in sample(0..20, 2) {

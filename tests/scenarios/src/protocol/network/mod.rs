@@ -1,4 +1,4 @@
-//! Networks with limits, overload, and the processes between clients and nodes.
+//! Network limits, overload, and the processes between clients and nodes.
 
 mod capacity;
 mod congestion;

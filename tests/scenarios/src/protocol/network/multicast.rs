@@ -1,4 +1,6 @@
-//! Networks that drop multicast (docs/internals/protocol/networks.md#networks-without-multicast).
+//! Networks that drop multicast.
+//!
+//! See docs/internals/protocol/networks.md#networks-without-multicast.
 
 use hovercraft_core::Mode;
 use hovercraft_multicast::gateway::GatewayConfig;
@@ -9,9 +11,8 @@ use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND, call_pair, read_pairs_at_once};
 
-/// docs/internals/protocol/networks.md#networks-without-multicast: multicast reaches no node, from
-/// the beginning or from some time on. The leader stays, and operations take no longer than before,
-/// except for the first ones.
+/// Multicast reaches no node, either from the start or from some point on. The leader stays, and
+/// only the first operations are slower.
 #[test]
 fn a_group_works_without_multicast() {
     for is_lost_later in [false, true] {
@@ -20,11 +21,13 @@ fn a_group_works_without_multicast() {
             s.elect();
             assert_eq!(s.add(1, 1), 1);
         }
+
         let rule = s.network_mut().lose_when(|flight| flight.via == Via::Group);
         s.until("a node leads", |world| world.leader().is_some());
         s.run_for(SECOND);
         let leader = s.leader().expect("a node leads");
         let term = s.term(leader);
+
         let done = u64::from(is_lost_later);
         s.add(1, 1);
         let began = s.now();
@@ -35,6 +38,7 @@ fn a_group_works_without_multicast() {
             s.now().since(began) < 50 * MS,
             "the client waits for retransmissions"
         );
+
         s.run_for(5 * SECOND);
         assert_eq!(
             (s.leader(), s.term(leader)),
@@ -42,7 +46,7 @@ fn a_group_works_without_multicast() {
             "there was no election"
         );
 
-        // It works again, so the copies end.
+        // Once multicast works again, the unicast copies stop.
         s.network_mut().remove_rule(rule);
         s.run_for(SECOND);
         let copies = s.counters(leader).multicast_copies_sent;
@@ -53,7 +57,7 @@ fn a_group_works_without_multicast() {
     }
 }
 
-/// Runs one operation every 10 ms for so many seconds.
+/// Runs one operation every 10 ms for `seconds`.
 fn work(s: &mut Scenario, seconds: u32) {
     for _ in 0..seconds * 100 {
         s.add(1, 1);
@@ -61,8 +65,8 @@ fn work(s: &mut Scenario, seconds: u32) {
     }
 }
 
-/// docs/internals/protocol/networks.md#networks-without-multicast: multicast fails for one
-/// follower. Within a second, that follower alone gets copies of requests.
+/// Multicast fails for one follower. Within a second, that follower, and no other node, gets
+/// unicast copies of requests.
 #[test]
 fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
     for (sender, gateway) in [
@@ -70,14 +74,19 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
         (Party::Gateway, Some(GatewayConfig::default())),
     ] {
         let mut s = Scenario::cluster(3)
-            .with(|config| (config.client.remote, config.gateway) = (true, gateway))
+            .with(|config| {
+                config.client.remote = true;
+                config.gateway = gateway;
+            })
             .registers();
         let [_, deaf, other] = s.cast();
         work(&mut s, 1);
+
         let rule = s.network_mut().lose_when(move |flight| {
             (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group)
         });
         work(&mut s, 1);
+
         let waste = |s: &Scenario| {
             [deaf, other].map(|id| {
                 (
@@ -90,21 +99,22 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
         work(&mut s, 1);
         assert!(before[0].0 > 0);
         assert_eq!(waste(&s), before, "{sender:?}: each request arrives once");
+
         s.network_mut().remove_rule(rule);
         work(&mut s, 1);
         let before = waste(&s);
         work(&mut s, 1);
-        assert_eq!(waste(&s), before, "{sender:?}: the copies have ended");
+        assert_eq!(waste(&s), before, "{sender:?}: the copies have stopped");
     }
 }
 
-/// docs/internals/protocol/networks.md#networks-without-multicast: multicast fails for the
-/// aggregator alone, and later works again.
+/// Multicast fails only for the aggregator, and later recovers.
 #[test]
 fn an_aggregator_works_without_multicast() {
     let mut s = Scenario::cluster(5)
         .with(|config| {
-            (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+            config.node.mode = Mode::HovercraftPlusPlus;
+            config.aggregators = 1;
             read_pairs_at_once(config);
         })
         .registers();
@@ -115,6 +125,7 @@ fn an_aggregator_works_without_multicast() {
             s.run_for(10 * MS);
         }
     };
+
     let rule = s
         .network_mut()
         .lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
@@ -122,6 +133,7 @@ fn an_aggregator_works_without_multicast() {
     let before = s.counters(leader).agg_commits_received;
     work(&mut s, 1);
     assert!(s.counters(leader).agg_commits_received >= before + 100);
+
     s.network_mut().remove_rule(rule);
     work(&mut s, 5);
     let copied = |s: &Scenario| s.aggregator(0).expect("it runs").totals().appends_forwarded;

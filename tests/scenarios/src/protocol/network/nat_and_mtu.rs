@@ -1,5 +1,7 @@
-//! NAT and narrow paths (docs/internals/protocol/networks.md#clients-behind-nat,
-//! docs/internals/protocol/networks.md#length-of-datagrams).
+//! Clients behind NAT, and paths with a small MTU.
+//!
+//! See docs/internals/protocol/networks.md#clients-behind-nat and
+//! docs/internals/protocol/networks.md#length-of-datagrams.
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
@@ -11,8 +13,7 @@ use simulator::world::Nat;
 
 use crate::common::MS;
 
-/// docs/internals/protocol/networks.md#clients-behind-nat: no request of a client behind NAT times
-/// out, from the first one on and whichever node answers.
+/// No request from behind NAT may time out, not even the first, and whichever node answers.
 #[test]
 fn a_client_behind_nat_never_waits_for_a_timeout() {
     for (nat, has_gateway) in [
@@ -23,18 +24,22 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
         let mut s = Scenario::cluster(3)
             .clients(4)
             .with(|config| {
-                (config.client.remote, config.client.direct_reads) = (true, false);
+                config.client.remote = true;
+                config.client.direct_reads = false;
                 config.gateway = has_gateway.then(GatewayConfig::default);
             })
             .registers();
         let [leader, follower, _] = s.cast();
         s.run_for(300 * MS);
+
         for client in 0..4 {
             s.network_mut().set_nat(client, Some(nat));
             s.client(client).begin_many(20, Add(1, 1));
             s.client(client).begin_many(20, Get(1));
         }
-        (0..4).for_each(|client| _ = s.client(client).values(40));
+        for client in 0..4 {
+            s.client(client).values(40);
+        }
         assert!(
             s.clients()
                 .iter()
@@ -51,13 +56,14 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
     }
 }
 
-/// docs/internals/protocol/networks.md#clients-behind-nat: the NAT forgets its mappings, and the
-/// first reply is lost. The client cannot go around the gateway.
+/// The NAT forgets its mappings, so the first reply is lost, and the client can't bypass the
+/// gateway.
 #[test]
 fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
     let mut s = Scenario::cluster(3)
         .with(|config| {
-            (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default()))
+            config.client.remote = true;
+            config.gateway = Some(GatewayConfig::default());
         })
         .registers();
     s.elect();
@@ -65,14 +71,14 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
         .from(Party::Client(0))
         .not_to(Party::Gateway)
         .which(|flight| !flight.packet.ends_with(b"members"));
+
     for (count, nat) in (1..).zip([Some(Nat::Cone), Some(Nat::Cone), None]) {
         s.network_mut().set_nat(0, nat);
         assert_eq!(s.add(1, 1), count);
     }
 }
 
-/// docs/internals/protocol/networks.md#clients-behind-nat: the NAT forgets its mappings while
-/// operations are in flight.
+/// The NAT forgets its mappings while operations are in flight.
 #[test]
 fn a_client_that_moves_keeps_its_session() {
     let mut s = Scenario::cluster(3)
@@ -85,11 +91,13 @@ fn a_client_that_moves_keeps_its_session() {
         .iter()
         .next()
         .and_then(|client| client.core().session());
+
     for nat in [Some(Nat::Cone), Some(Nat::Symmetric), None] {
         s.client(0).begin_many(5, Add(1, 1));
         s.network_mut().set_nat(0, nat);
         s.client(0).values(5);
     }
+
     assert_eq!(s.get(1), 16);
     assert_eq!(
         s.clients()
@@ -100,19 +108,21 @@ fn a_client_that_moves_keeps_its_session() {
     );
 }
 
-/// docs/internals/protocol/networks.md#length-of-datagrams [a tunnel drops long datagrams silently:
-/// heartbeats pass, and the follower never catches up]
+/// A tunnel silently drops large datagrams. Heartbeats still get through, so unless datagrams
+/// shrink, the follower never catches up.
 #[test]
 fn datagrams_shrink_and_grow_with_the_path() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     s.cluster_mut().set_packet_limit(1472);
+
     for (path, expected) in [(1472, 1472), (1400, 1372), (600, 512), (1472, 1472)] {
-        // The follower falls behind, so that it needs full Appends.
+        // Make the follower lag, so that it needs full-sized Appends.
         s.network_mut().isolate(follower, &[]);
         s.client(0).begin_many(100, Add(1, 1));
         s.client(0).values(100);
         s.network_mut().heal();
+
         s.network_mut().lose_when(move |flight| {
             flight.to == Party::Node(follower) && flight.packet.len() > path
         });
@@ -125,18 +135,20 @@ fn datagrams_shrink_and_grow_with_the_path() {
     }
 }
 
-/// docs/internals/protocol/networks.md#clients-behind-nat: no reply to a request through a gateway
-/// passes a symmetric NAT. The client is answered when it goes around the gateway.
+/// Replies to requests sent through a gateway can't pass a symmetric NAT, so the client only gets
+/// an answer once it bypasses the gateway.
 #[test]
 fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     let mut s = Scenario::cluster(3)
         .with(|config| {
-            (config.client.remote, config.client.unicast_after) = (true, AROUND_GATEWAY_AFTER);
+            config.client.remote = true;
+            config.client.unicast_after = AROUND_GATEWAY_AFTER;
             config.gateway = Some(GatewayConfig::default());
         })
         .registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
+
     s.network_mut().set_nat(0, Some(Nat::Symmetric));
     s.client(0).begin(Add(1, 1));
     let attempts = s.client(0).end(1)[0].attempts;
@@ -144,8 +156,8 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     assert_eq!(s.get(1), 2);
 }
 
-/// docs/internals/protocol/normal-case.md#unordered-set: followers have refused the copy for the
-/// group before they receive one of their own.
+/// The followers have already refused the multicast copy by the time they get a unicast one. See
+/// docs/internals/protocol/normal-case.md#unordered-set.
 #[test]
 fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
     let mut s = Scenario::cluster(3)
@@ -153,6 +165,7 @@ fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
         .registers();
     let leader = s.elect();
     assert_eq!(s.add(1, 1), 1);
+
     s.lose("request").to(leader);
     s.client_mut(0).submit(Class::Write, vec![0; 3_001]);
     s.run_for(500 * MS);

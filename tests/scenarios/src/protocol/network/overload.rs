@@ -1,9 +1,8 @@
-//! Nodes report overload, their waits, and whether they serve
-//! (docs/internals/protocol/flow-control.md).
+//! Nodes report overload and outages, and where requests wait.
 //!
-//! In most scenarios one resource is scarce. Under light load no node may report an overload. Under
-//! heavy load the leader must report it all the time, and stay ready like its followers. The report
-//! must end within three seconds after the load.
+//! Most scenarios make one resource scarce. Under light load, no node may report overload. Under
+//! heavy load, the leader must report it continuously while all nodes stay ready, and stop within
+//! three seconds after the load ends. See docs/internals/protocol/flow-control.md.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use simulator::{Latency, Party};
 use crate::common::MS;
 
 const CLIENTS: usize = 16;
-/// Length of a request that needs one datagram.
+/// Size of a request that fits in one datagram.
 const SHORT: usize = 24;
 
 fn cluster(nodes: u16) -> Setup {
@@ -35,7 +34,8 @@ fn cluster(nodes: u16) -> Setup {
 
 fn alone() -> Setup {
     cluster(1).with(|config| {
-        (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky)
+        config.node.mode = Mode::Unreplicated;
+        config.client.fan_out = Route::Sticky;
     })
 }
 
@@ -45,14 +45,14 @@ fn status(s: &Scenario, id: u16) -> StatusReport {
         .status(s.local_now(Party::Node(id)))
 }
 
-/// Returns the node that leads, or is unreplicated.
+/// Returns the leader, or the unreplicated node.
 fn leader(s: &Scenario) -> u16 {
     let leads = |id: &u16| s.node(*id).is_some_and(|node| node.role() == Role::Leader);
     s.running().into_iter().find(leads).expect("a node leads")
 }
 
-/// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
-/// a second. Returns the verdict of the leader after each tenth.
+/// Keeps `each` requests of `len` bytes in flight on each of the first `clients`, for `tenths` of a
+/// second. Returns whether the leader reports overload after each tenth.
 fn offer(
     s: &mut Scenario,
     (clients, each): (usize, usize),
@@ -63,6 +63,7 @@ fn offer(
     body.resize(len, 0);
     let body = Bytes::from(body);
     let first = leader(s);
+
     let verdict = |_| {
         for _ in 0..100 {
             for client in 0..clients {
@@ -73,15 +74,17 @@ fn offer(
             }
             s.run_for(MS);
         }
+
         assert_eq!(leader(s), first);
         for report in s.running().into_iter().map(|id| status(s, id)) {
             assert_eq!(report.unready(), None);
             assert!(report.is_serving);
             assert!(
                 report.node == u32::from(first) || !report.is_overloaded,
-                "only the leader judges"
+                "only the leader reports overload"
             );
         }
+
         let counters = s.counters(first);
         let counts = [
             counters.requests_received,
@@ -94,7 +97,7 @@ fn offer(
     (0..tenths).map(verdict).collect()
 }
 
-/// Overloads the cluster, and returns the waits under that load: the leader's first.
+/// Overloads the cluster, and returns each node's waits under that load, leader first.
 #[track_caller]
 fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
     assert_eq!(s.add(1, 1), 1);
@@ -104,12 +107,15 @@ fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
         [false; 10],
         "one request at a time"
     );
+
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
-    // Clients report a full link only once they no longer retransmit, which may take a second.
+    // Clients only report a full link once they stop retransmitting, which can take a second.
     assert_eq!(heavy[25..], [true; 15], "{heavy:?}");
+
     let mut ids = s.running();
     ids.sort_by_key(|id| *id != leader(&s));
     let waits = ids.into_iter().map(|id| status(&s, id).waits).collect();
+
     s.until("the clients have sent everything", |world| {
         world
             .clients()
@@ -122,9 +128,9 @@ fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
 
 fn with_slow_services(setup: Setup) -> Scenario {
     let mut s = setup.registers();
-    s.running()
-        .into_iter()
-        .for_each(|id| s.host_mut(id).settings_mut().service_time = MS / 2);
+    for id in s.running() {
+        s.host_mut(id).settings_mut().service_time = MS / 2;
+    }
     s
 }
 
@@ -140,7 +146,8 @@ fn slow_services_show_in_the_service_wait() {
 #[test]
 fn a_leader_that_cannot_read_its_socket_shows_a_socket_wait() {
     let setup = cluster(3).with(|config| {
-        (config.node.durable, config.disk.latency) = (true, 6 * MS);
+        config.node.durable = true;
+        config.disk.latency = 6 * MS;
         config.node.limits.replier_queue_max = 256;
     });
     let mut s = setup.registers();
@@ -150,7 +157,7 @@ fn a_leader_that_cannot_read_its_socket_shows_a_socket_wait() {
     assert!(waits[0].socket_us >= 1000, "{waits:?}");
 }
 
-/// The disk of the leader is fast, so it sees only late acknowledgements.
+/// The leader's own disk is fast, so all it sees is late acknowledgements.
 #[test]
 fn slow_disks_of_the_followers_show_in_their_disk_waits() {
     let mut s = cluster(3).durable().registers();
@@ -177,7 +184,8 @@ fn long_requests_on_a_narrow_link_are_an_overload() {
 #[test]
 fn distant_followers_are_an_overload() {
     let setup = cluster(3).with(|config| {
-        (config.node.durable, config.network.latency) = (true, Latency::jittered(5 * MS, MS / 100));
+        config.node.durable = true;
+        config.network.latency = Latency::jittered(5 * MS, MS / 100);
         config.node.limits.window_entries_max = 24;
     });
     overload(setup.registers(), SHORT);
@@ -202,7 +210,7 @@ fn followers_that_wait_for_a_processor_are_an_overload() {
     assert_eq!(verdicts[15..], [true; 10], "{verdicts:?}");
 }
 
-/// The client holds most requests back, and the leader sees only a few in each period.
+/// The client holds back most requests, so the leader sees only a few per period.
 #[test]
 fn a_client_that_holds_long_requests_back_for_a_narrow_link_shows_the_overload() {
     let mut s = cluster(3)
@@ -220,12 +228,13 @@ fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
     });
 }
 
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss [equally slow disks pass
-/// the leadership around]
+/// Equally slow disks must not pass leadership around in circles. See
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 #[test]
 fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
     let mut s = cluster(3).durable().registers();
     let [first, a, b] = s.cast();
+
     for id in [a, b, first] {
         set_disk(&mut s, id, 1300 * MS);
         s.client(0).begin(Add(1, 1));
@@ -237,6 +246,7 @@ fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
         (leader(&s), s.counters(first).leadership_transferred_hang),
         (first, 0)
     );
+
     set_disk(&mut s, first, 60_000 * MS);
     s.client(0).begin(Add(1, 1));
     s.run_for(3000 * MS);
@@ -244,15 +254,18 @@ fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
     assert_eq!(s.counters(first).leadership_transferred_hang, 1);
 }
 
-/// The disks work for 300 ms between their stalls, as when a journal grows on a throttled device.
+/// The disks work for 300 ms between stalls, like a growing WAL on a throttled device.
 #[test]
 fn disks_that_stall_for_seconds_are_an_overload() {
     let mut s = cluster(3).durable().registers();
     s.elect();
+
     let mut verdicts = Vec::new();
     for _ in 0..4 {
         for (latency, tenths) in [(10 * MS, 3), (1500 * MS, 1), (10 * MS, 14)] {
-            (1..=3).for_each(|id| set_disk(&mut s, id, latency));
+            for id in 1..=3 {
+                set_disk(&mut s, id, latency);
+            }
             verdicts.extend(offer(&mut s, (4, 16), SHORT, tenths));
         }
     }
@@ -273,12 +286,16 @@ fn an_idle_cluster_serves_and_one_whose_disks_freeze_does_not() {
     s.run_for(2 * STALL_MAX);
     assert_eq!(serving(&s), [true; 3]);
 
-    (1..=3).for_each(|id| set_disk(&mut s, id, 2 * STALL_MAX));
+    for id in 1..=3 {
+        set_disk(&mut s, id, 2 * STALL_MAX);
+    }
     s.client(0).begin(Add(1, 1));
     s.run_for(STALL_MAX + 500 * MS);
     assert_eq!(serving(&s), [false; 3]);
 
-    (1..=3).for_each(|id| set_disk(&mut s, id, MS));
+    for id in 1..=3 {
+        set_disk(&mut s, id, MS);
+    }
     s.run_for(3 * STALL_MAX);
     assert_eq!(serving(&s), [true; 3]);
 }
@@ -290,6 +307,7 @@ fn an_idle_leader_serves_only_with_a_majority() {
     s.node_mut(a).kill();
     s.run_for(2 * STALL_MAX);
     assert_eq!(serving(&s), [true; 2]);
+
     s.node_mut(b).kill();
     s.run_for(STALL_MAX);
     assert_eq!(serving(&s), [false]);
@@ -300,10 +318,11 @@ fn an_unreplicated_node_serves_until_its_service_hangs() {
     let mut s = alone().registers();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(2 * STALL_MAX);
+
     s.host_mut(1).settings_mut().service_time = 2 * STALL_MAX;
     s.client(0).begin(Add(1, 1));
     s.run_for(500 * MS);
-    assert_eq!(serving(&s), [true], "idle time is no stall");
+    assert_eq!(serving(&s), [true], "idle time is not a stall");
     s.run_for(STALL_MAX);
     assert_eq!(serving(&s), [false]);
 }

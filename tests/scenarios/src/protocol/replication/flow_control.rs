@@ -1,8 +1,7 @@
-//! Flows between nodes over long and narrow paths
-//! (docs/internals/protocol/normal-case.md#order-and-replier,
-//! docs/internals/protocol/loss.md#missing-body,
-//! docs/internals/protocol/loss.md#lost-or-reordered-append,
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Replication when nodes are far away, links are slow, or disks are slow.
+//!
+//! See docs/internals/protocol/loss.md#lost-or-reordered-append and
+//! docs/internals/protocol/loss.md#missing-body.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use simulator::{NetworkConfig, Party, WorldConfig};
 
 use crate::common::{MS, last};
 
-/// A service whose state is so many bytes that never change.
+/// A service with a constant state of the given size.
 struct Ballast(usize);
 
 impl StateMachine for Ballast {
@@ -44,19 +43,18 @@ impl StateMachine for Ballast {
     }
 }
 
-/// Three durable nodes with the default timing, and the leader first. Only the nodes have windows,
-/// and datagrams keep their order.
+/// Returns three durable nodes with the default timing, leader first. Clients have no congestion
+/// control, and datagrams arrive in order.
 fn cluster(state_len: usize, change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients_send_once().with(|config| {
-        (
-            config.node.timing.tick,
-            config.node.durable,
-            config.network.in_order,
-        ) = (5 * MS, true, true);
+        config.node.timing.tick = 5 * MS;
+        config.node.durable = true;
+        config.network.in_order = true;
         config.client.congestion_control = false;
         change(config);
     });
     let mut s = setup.of(move || Ballast(state_len));
+
     let cast = s.cast();
     write(&mut s, 1, 0);
     s.converge();
@@ -76,8 +74,8 @@ fn write(s: &mut Scenario, count: usize, len: usize) {
     }
 }
 
-/// Begins `count` writes of `len` bytes in every millisecond, until `is_done` or for `millis`.
-/// Returns the time that has passed, and the latencies of the replies so far.
+/// Submits `count` writes of `len` bytes every millisecond, until `is_done` or for at most
+/// `millis`. Returns the elapsed time and the latencies of the replies so far.
 fn load(
     s: &mut Scenario,
     (count, len): (usize, usize),
@@ -100,7 +98,8 @@ fn load(
     (s.now().since(begun), latencies)
 }
 
-/// Stops a node, lets it miss `count` writes of `len` bytes, and starts it again `one_way` away.
+/// Stops a node while `count` writes of `len` bytes are executed, then restarts it at a distance of
+/// `one_way`.
 fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) {
     s.node_mut(id).kill();
     write(s, count, len);
@@ -109,7 +108,7 @@ fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) 
     s.node_mut(id).start();
 }
 
-/// Does as [`miss`], but a snapshot removes the missed entries from the journal of the `leader`.
+/// Like [`miss`], but a snapshot removes the missed entries from the leader's WAL.
 fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way: Duration) {
     s.node_mut(id).kill();
     write(s, count, 0);
@@ -117,7 +116,7 @@ fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way
     miss(s, id, 0, 0, one_way);
 }
 
-/// Loses a hundredth of the datagrams from other nodes to this one, at random.
+/// Randomly drops 1% of the datagrams that other nodes send to this one.
 fn lose_some(s: &mut Scenario, id: u16) {
     use rand::{Rng, SeedableRng};
     let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
@@ -127,8 +126,7 @@ fn lose_some(s: &mut Scenario, id: u16) {
         .which(move |_| rng.random_bool(0.01));
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append: a node at a second site was down, and
-/// the clients go on writing.
+/// A node at a second site was down, and the clients keep writing while it catches up.
 #[test]
 fn a_distant_node_catches_up_under_load() {
     for (count, len, one_way, round_trips) in sample(
@@ -141,6 +139,7 @@ fn a_distant_node_catches_up_under_load() {
     ) {
         let (mut s, [leader, _, far]) = cluster(0, |_| {});
         miss(&mut s, far, count, len, one_way * MS);
+
         let is_near = |s: &Scenario| s.last(far) + u64::from(one_way) + 10 >= s.last(leader);
         let (took, _) = load(&mut s, (1, 500), 2 * one_way * round_trips, is_near);
         println!(
@@ -153,6 +152,7 @@ fn a_distant_node_catches_up_under_load() {
             s.last(far),
             s.last(leader)
         );
+
         let fetched = s.counters(far).bodies_fetched;
         assert!(
             len > PIECE_LEN || fetched < count as u64 / 10,
@@ -161,13 +161,13 @@ fn a_distant_node_catches_up_under_load() {
     }
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append: random loss costs the lost Appends,
-/// and not the whole window behind each of them.
+/// Random loss should cost only the lost Appends, not the whole window after each of them.
 #[test]
 fn a_distant_node_catches_up_although_datagrams_are_lost() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     miss(&mut s, far, 2000, 1000, 30 * MS);
     lose_some(&mut s, far);
+
     let before = s.counters(leader).appends_unicast;
     let goal = s.last(leader);
     let (took, _) = load(&mut s, (1, 100), 1500, |s| s.last(far) >= goal);
@@ -180,10 +180,8 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
     );
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append [each report of a gap starts the
-/// transfer again]
-///
-/// The leader has dropped the lost entries from its memory when the follower reports the gap.
+/// By the time the follower reports a gap, the leader has dropped those entries from memory. Each
+/// report must not restart the whole transfer.
 #[test]
 fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
     let (mut s, [leader, _, far]) =
@@ -195,6 +193,7 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
         ..NetworkConfig::default()
     });
     lose_some(&mut s, far);
+
     let before = s.counters(leader).appends_unicast;
     let goal = s.last(leader);
     let (took, _) = load(&mut s, (0, 0), 2000, |s| s.last(far) >= goal);
@@ -207,12 +206,11 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
     );
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append [the wait for one gap counts as a round
-/// trip, and each lost repair stalls the follower for up to 2 s]. The swarm found this with
-/// seed 429794034620.
+/// If the time spent waiting on one gap counted as a round trip, each lost repair would stall the
+/// follower for up to 2 s. The swarm found this with seed 429794034620.
 ///
-/// The follower needs about 2 s for the entries that it has missed. Appends keep arriving all that
-/// time, so the leader's retransmission timer never expires.
+/// The follower needs about 2 s to catch up. Appends keep arriving the whole time, so the leader's
+/// retransmission timer never fires.
 #[test]
 fn a_gap_that_stayed_open_does_not_delay_the_repair_of_the_next_one() {
     let (mut s, [leader, _, away]) = cluster(0, |_| {});
@@ -228,7 +226,10 @@ fn a_gap_that_stayed_open_does_not_delay_the_repair_of_the_next_one() {
     let second_gap = start + 500;
     let [first_loss, second_loss] = [first_gap, second_gap].map(|index| {
         s.lose("append").to(away).which(move |flight| {
-            matches!(flight.message(), Some(Message::Append(append)) if append.prev < index && index <= append.last())
+            matches!(
+                flight.message(),
+                Some(Message::Append(append)) if append.prev < index && index <= append.last()
+            )
         })
     });
     s.run_for(1000 * MS);
@@ -247,19 +248,21 @@ fn a_gap_that_stayed_open_does_not_delay_the_repair_of_the_next_one() {
     );
 }
 
-/// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.
-/// It needs about 2 MB for that. Checks that it uses the link, and that clients hardly wait.
+/// Limits all links to 20 Mbit/s, and runs a light load until node `id` has caught up on about 2
+/// MB. Asserts that it makes good use of the link, and that clients barely wait.
 fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
     s.network_mut().set_config(NetworkConfig {
         bandwidth: Some(20_000_000),
         in_order: true,
         ..NetworkConfig::default()
     });
+
     let goal = s.last(leader);
     let term = s.term(leader);
     let (took, mut latencies) = load(s, (1, 20), 1600, |s| s.last(id) >= goal);
     latencies.sort_unstable();
     let median = latencies[latencies.len() / 2];
+
     println!(
         "{took:?}, median {median:?}, longest {:?}",
         latencies.last()
@@ -272,8 +275,8 @@ fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
     assert_eq!(s.term(leader), term);
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append [a node that catches up fills the
-/// leader's link, and every write waits behind it]
+/// A node that is catching up must not saturate the leader's link, or every write would queue
+/// behind it.
 #[test]
 fn a_node_that_catches_up_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(0, |_| {});
@@ -281,9 +284,8 @@ fn a_node_that_catches_up_leaves_room_for_clients() {
     share_a_narrow_link(&mut s, leader, away);
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append: clients offer twice as much as links
-/// of 20 Mbit/s carry, and a follower is down for 3 s. They keep their rate when it returns, and it
-/// catches up once they leave it half of its link.
+/// Clients offer twice what the 20 Mbit/s links can carry, and a follower is down for 3 s. They
+/// keep their rate when it comes back, and it catches up once they leave half of its link free.
 #[test]
 #[ignore = "second tier"]
 fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls() {
@@ -293,7 +295,7 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     let leader = experiment
         .world()
         .leader()
-        .expect("an experiment begins with a leader");
+        .expect("an experiment starts with a leader");
     let away = leader % 3 + 1;
     experiment.world_mut().node_mut(away).kill();
     experiment.offer(&heavy, 3000 * MS);
@@ -317,8 +319,7 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     assert_eq!(experiment.elections(), 0);
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append [one write of 50 kB stops a follower
-/// for ever, whose link queues 30 kB]
+/// A single 50 kB write must not permanently stall a follower whose link queues only 30 kB.
 #[test]
 fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
     for (mode, mbit) in [
@@ -335,6 +336,7 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
             in_order: true,
             ..NetworkConfig::default()
         });
+
         let goal = s.last(leader);
         let term = s.term(leader);
         let (took, _) = load(&mut s, (0, 0), 5000, |s| s.last(away) >= goal);
@@ -347,42 +349,45 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
     }
 }
 
-/// docs/internals/protocol/loss.md#lost-or-reordered-append [a queue makes a follower look silent,
-/// and the leader fills it with bodies that it has]
+/// A queue makes a follower look silent. The leader must not add to it by sending bodies that the
+/// follower already has.
 #[test]
 fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
     let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
+
     let appends = s.lose("append").to(unheard);
     let acks = s.lose("*").from(unheard);
     s.client(0).begin_many(20, (Class::Write, body(50_000)));
     s.run_for(100 * MS);
+
     let fragments = s.watch("fragment").from(leader);
-    [appends, acks].iter().for_each(|rule| s.stop(rule));
+    s.stop(&appends);
+    s.stop(&acks);
     s.client(0).end(20);
     s.converge();
     assert_eq!(fragments.hits(), 0);
 }
 
-/// docs/internals/protocol/loss.md#missing-body [each window of pieces goes round all followers]
+/// Followers must not ask each other in turn for every window of pieces that only the leader has.
 #[test]
 fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
     let (mut s, leader, followers) = nine_with_deaf_followers();
     for _ in 0..30 {
         write(&mut s, 1, 100);
     }
+
     let in_vain: u64 = followers
         .iter()
         .map(|id| s.counters(*id).bodies_unavailable)
         .sum();
-    println!("{in_vain} questions in vain");
+    println!("{in_vain} failed fetches");
     assert!(
         in_vain < 100 && s.counters(leader).bodies_sent > 100,
-        "{in_vain} questions in vain"
+        "{in_vain} failed fetches"
     );
 }
 
-/// docs/internals/protocol/loss.md#missing-body [the followers pause for 256 ms after they have
-/// asked each other]
+/// Followers must not back off for 256 ms after unsuccessfully asking each other.
 #[test]
 fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     let (mut s, leader, followers) = nine_with_deaf_followers();
@@ -394,8 +399,8 @@ fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     }
 }
 
-/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins: a snapshot leaves room for
-/// clients too.
+/// A snapshot transfer must share the link too. See
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 #[test]
 fn a_snapshot_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| {
@@ -406,8 +411,8 @@ fn a_snapshot_leaves_room_for_clients() {
     assert_eq!(s.counters(away).snapshots_installed, 1);
 }
 
-/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins: a snapshot of 1024 chunks
-/// crosses a round trip of 60 ms. Only lost chunks are sent twice.
+/// A snapshot of 1,024 chunks crosses a path with a 60 ms round trip. Only lost chunks may be sent
+/// twice.
 #[test]
 fn a_snapshot_fills_a_long_path() {
     for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
@@ -418,6 +423,7 @@ fn a_snapshot_fills_a_long_path() {
         if is_lossy {
             lose_some(&mut s, far);
         }
+
         let (took, _) = load(&mut s, (0, 0), millis, |s| {
             s.counters(far).snapshots_installed > 0
         });
@@ -430,17 +436,18 @@ fn a_snapshot_fills_a_long_path() {
     }
 }
 
-/// docs/internals/protocol/loss.md#missing-body: a distant node that hears no client fetches all
-/// bodies, and keeps up.
+/// A distant node that can't hear any client has to fetch every body, and must still keep up.
 #[test]
 fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     let (mut s, [leader, near, far]) = cluster(0, |_| {});
     s.network_mut().set_distance(Party::Node(far), 30 * MS);
     s.lose("request").to(far);
     load(&mut s, (2, 500), 600, |_| false);
+
     let sent = |s: &Scenario| s.counters(leader).bodies_sent + s.counters(near).bodies_sent;
     let before = sent(&s);
     load(&mut s, (2, 500), 300, |_| false);
+
     let behind = s.last(leader) - s.last(far);
     let sent = sent(&s) - before;
     println!("{behind} behind, {sent} bodies");
@@ -450,20 +457,19 @@ fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     );
 }
 
-/// docs/internals/protocol/loss.md#missing-body [after an overload the follower fetches one body in
-/// each round trip]
-///
-/// A distant node gets 300 Appends of one entry each, and no body until it has given all of them
-/// up.
+/// A distant node gets 300 single-entry Appends, but no bodies until it has timed out on all of
+/// them, as it might after an overload. It must not then fetch one body per round trip.
 #[test]
 fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
+
     s.network_mut().set_distance(Party::Node(far), 5 * MS);
     s.lose("request").to(far);
     let lost = s.lose("bodies").to(far);
     load(&mut s, (1, 500), 300, |_| false);
     s.run_for(600 * MS);
     s.stop(&lost);
+
     let last = s.last(leader);
     let begun = s.now();
     s.until("the node has caught up", |world| {
@@ -471,6 +477,7 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
             .node(far)
             .is_some_and(|node| node.consensus().log().last() >= last)
     });
+
     let took = s.now().since(begun);
     println!("{took:?}");
     assert!(
@@ -479,23 +486,22 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     );
 }
 
-/// docs/internals/protocol/normal-case.md#order-and-replier [the group orders only 32 entries for
-/// each node in one round trip]
+/// The group must be able to order more than 32 entries per node and round trip. See
+/// docs/internals/protocol/normal-case.md#order-and-replier.
 #[test]
 fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     for has_slow_disks in [false, true] {
         let (mut s, [_, near, far]) = cluster(0, |config| {
-            config.disk.latency = if has_slow_disks {
-                15 * MS
-            } else {
-                config.disk.latency
-            };
+            if has_slow_disks {
+                config.disk.latency = 15 * MS;
+            }
         });
         if !has_slow_disks {
             s.network_mut().set_distance(Party::Node(far), 15 * MS);
             load(&mut s, (1, 20), 100, |_| false);
             s.node_mut(near).kill();
         }
+
         load(&mut s, (6, 20), 350, |_| false);
         let (_, latencies) = load(&mut s, (6, 20), 50, |_| false);
         let longest = latencies.iter().max();
@@ -507,14 +513,15 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     }
 }
 
-/// docs/internals/protocol/normal-case.md#order-and-replier: requests wait at the leader and not in
-/// the queues of slow nodes, so a crash loses few replies.
+/// Requests wait at the leader rather than in slow repliers' queues, so a crash loses few replies.
 #[test]
 fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
-    cast.into_iter()
-        .for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
+    for id in cast {
+        s.host_mut(id).settings_mut().service_time = MS;
+    }
     s.client(0).begin_many(800, (Class::Write, body(20)));
+
     let mut longest = 0;
     for _ in 0..70 {
         s.run_for(10 * MS);
@@ -531,8 +538,8 @@ fn the_queues_of_slow_nodes_stay_short() {
     assert!((32..48).contains(&longest), "{longest}");
 }
 
-/// docs/internals/protocol/loss.md#missing-body: a lost piece does not wait for the timeout of its
-/// long body, once later pieces have arrived. The swarm found this with seed 587538628326.
+/// Once later pieces of a large body have arrived, a lost piece is fetched again without waiting
+/// for the timeout. The swarm found this with seed 587538628326.
 ///
 /// The other pieces arrive after 9 ms. The follower then waits for 5 ms, and its Fetch takes 18 ms.
 #[test]
@@ -540,11 +547,13 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     s.network_mut().set_distance(Party::Node(far), 9 * MS);
     s.lose("request").to(far);
-    // The follower measures its paths.
+
+    // Let the follower measure its round trips.
     for _ in 0..5 {
         write(&mut s, 1, 60_000);
         s.converge();
     }
+
     let lost = s.lose("fragment").to(far).first(1);
     let index = s.last(leader) + 1;
     s.client(0).begin((Class::Write, body(60_000)));
@@ -556,18 +565,20 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
     });
 }
 
-/// Durable nodes behind links of 20 Mbit/s, and 16 clients with requests of 4000 bytes.
+/// Durable nodes on 20 Mbit/s links, and 16 clients with 4,000-byte requests.
 fn narrow_links() -> overload::Setup {
     let mut setup = overload::Setup {
         len: 4000,
         ..overload::Setup::new(1, 16, Duration::ZERO)
     };
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
-    (setup.world.node.durable, setup.world.client.timeout) = (true, 1000 * MS);
+    setup.world.network.bandwidth = Some(20_000_000);
+    setup.world.network.queue_max = 400_000;
+    setup.world.node.durable = true;
+    setup.world.client.timeout = 1000 * MS;
     setup
 }
 
-/// Returns nine nodes, their leader, and the followers, which receive no further requests.
+/// Returns a cluster of nine, its leader, and its followers, which no longer receive requests.
 fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
     let mut s = Scenario::cluster(9)
         .clients_send_once()
@@ -575,8 +586,8 @@ fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
         .of(|| Ballast(0));
     let [leader, followers @ ..] = s.cast::<9>();
     write(&mut s, 1, 0);
-    followers
-        .iter()
-        .for_each(|id| _ = s.lose("request").to(*id));
+    for id in followers {
+        s.lose("request").to(id);
+    }
     (s, leader, followers)
 }

@@ -1,4 +1,4 @@
-//! The path of a request through the log: ordering, bodies, commits and replies.
+//! A request's path through the log: ordering, bodies, commits and replies.
 
 mod aggregator;
 mod bodies;

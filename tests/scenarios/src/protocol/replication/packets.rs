@@ -1,7 +1,8 @@
-//! Counts the datagrams that two writes cost a node, for each mode and number of nodes, and
-//! compares them with the numbers derived by hand (docs/internals/protocol/aggregator.md). One
-//! client sends one pair of writes after the other. A pair shares one Append, and is the least that
-//! uses the aggregator.
+//! Counts the datagrams that a pair of writes costs each node, for every mode and group size, and
+//! compares them with numbers derived by hand.
+//!
+//! One client sends one pair at a time. A pair shares an Append, and is the smallest load that uses
+//! the aggregator. See docs/internals/protocol/aggregator.md.
 //!
 //! `cargo test -p scenarios packets -- --include-ignored --nocapture` prints the table.
 
@@ -15,10 +16,10 @@ use simulator::{Registers, World, WorldConfig};
 
 use crate::common::{call_pair, read_pairs_at_once};
 
-/// Number of pairs of writes that are counted.
+/// Number of pairs of writes to measure.
 const PAIRS: u64 = 1_000;
 
-/// Datagrams sent and received per pair of writes, without the replies to the client.
+/// Datagrams sent and received per pair of writes, excluding replies to the client.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     leader_sent: f64,
@@ -42,9 +43,11 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     if mode == Mode::Raft {
         config.client.fan_out = Route::Sticky;
     }
+
     let mut world = World::new(config, Registers::default);
     let leader = world.elect();
     write(&mut world, 100);
+
     let counts = |world: &World| {
         let answers = |id| {
             world
@@ -62,22 +65,24 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
             })
             .collect::<Vec<_>>()
     };
+
     let before = counts(&world);
     let began = world.now();
     write(&mut world, PAIRS);
     let after = counts(&world);
-    // Heartbeats and their replies depend on time, not on operations, so they are subtracted. Under
-    // load, followers answer every second one.
+
+    // Heartbeats and their replies depend on time rather than on operations, so subtract them.
+    // Under load, followers answer every other one.
     let heartbeats =
         world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
     let others = f64::from(nodes - 1);
-    // Receivers of a heartbeat sent by unicast: the other nodes, and the aggregator if there is
-    // one.
+    // A unicast heartbeat goes to every other node, and to the aggregator if there is one.
     let copies = if unicast {
         others + f64::from(u8::from(mode == Mode::HovercraftPlusPlus))
     } else {
         1.0
     };
+
     let per_pair = |count: u64, rhythm: f64| (count as f64 - rhythm).max(0.0) / PAIRS as f64;
     let mut follower = (0.0, 0.0);
     let mut of_leader = (0.0, 0.0);
@@ -94,6 +99,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
             follower.1 += per_pair(received, heartbeats) / others;
         }
     }
+
     Cost {
         leader_sent: of_leader.0,
         leader_received: of_leader.1,
@@ -110,16 +116,17 @@ fn write(world: &mut World, count: u64) {
     }
 }
 
-/// Datagrams that the leader sends and receives for a pair of writes, derived by hand. With all
-/// replier queues empty, the replier needs no notice, and the other nodes learn the commit index
-/// from the next Append.
+/// Returns how many datagrams the leader should send and receive for a pair of writes.
+///
+/// With all replier queues empty, the replier needs no notice, and the other nodes learn the commit
+/// index from the next Append.
 fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
     let others = f64::from(nodes - 1);
     let (appends, acknowledgements) = match mode {
         // One Append for all, and an acknowledgement from each follower.
         Mode::Hovercraft if !unicast => (1.0, others),
-        // One Append, which the aggregator copies if there is no multicast. The AggCommit with the
-        // majority, and one more for later acknowledgements.
+        // One Append, which the aggregator copies if there is no multicast. One AggCommit for the
+        // majority, and one for later acknowledgements.
         Mode::HovercraftPlusPlus => (1.0, 2.0),
         // An Append to each follower, and an acknowledgement from each.
         Mode::Hovercraft | Mode::Raft => (others, others),
@@ -136,6 +143,7 @@ fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
         "mode                   N  leader sent  by hand  received  by hand  follower sent  \
          received\n",
     );
+
     let mut leaders = Vec::new();
     let kinds = [
         (Mode::Raft, false),
@@ -161,6 +169,7 @@ fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
         }
     }
     println!("{table}");
+
     for ((mode, unicast), nodes, cost) in &leaders {
         let (sent, received) = by_hand(*mode, *unicast, *nodes);
         let fits =
@@ -171,6 +180,7 @@ fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
              received\n{table}"
         );
     }
+
     let of = |kind, nodes| {
         leaders
             .iter()

@@ -1,5 +1,6 @@
-//! The node that answers a client with one operation in flight
-//! (docs/internals/protocol/normal-case.md#order-and-replier).
+//! Which node answers a client that has one operation in flight.
+//!
+//! See docs/internals/protocol/normal-case.md#order-and-replier.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ const HOP: Duration = Duration::from_micros(200);
 /// A group whose leader has measured the round trips to its followers.
 fn cluster(nodes: u16, durable: bool) -> Scenario {
     let setup = Scenario::cluster(nodes).with(|config| {
-        (config.network.latency, config.node.durable) = (Latency::Constant(HOP), durable)
+        config.network.latency = Latency::Constant(HOP);
+        config.node.durable = durable;
     });
     let mut s = setup.registers();
     s.elect();
@@ -24,11 +26,11 @@ fn cluster(nodes: u16, durable: bool) -> Scenario {
     s
 }
 
-/// Runs `count` writes one after the other. Returns the time and the completion of each.
+/// Runs `count` writes in sequence, and returns the latency and completion of each.
 fn writes(s: &mut Scenario, count: usize) -> Vec<(Duration, Completion)> {
     let write = |_| {
         s.client(0).begin(Add(1, 1));
-        s.until("the write has ended", |world| {
+        s.until("the write has completed", |world| {
             world.clients().has_completions_of(0)
         });
         let (at, completion) = s.client_mut(0).take_completions().remove(0);
@@ -37,7 +39,8 @@ fn writes(s: &mut Scenario, count: usize) -> Vec<(Duration, Completion)> {
     (0..count).map(write).collect()
 }
 
-/// Returns the only node that answers the next writes, and the hops that they take at most.
+/// Returns the one node that answers all of the next writes, and the most hops that any of them
+/// takes.
 #[track_caller]
 fn replier(s: &mut Scenario) -> (u16, u128) {
     let writes = writes(s, 50);
@@ -51,14 +54,12 @@ fn replier(s: &mut Scenario) -> (u16, u128) {
         .into_iter()
         .find(answers_all)
         .unwrap_or_else(|| panic!("{writes:?}"));
-    (
-        node,
-        writes
-            .iter()
-            .map(|(took, _)| took.as_nanos() / HOP.as_nanos())
-            .max()
-            .unwrap(),
-    )
+    let hops = writes
+        .iter()
+        .map(|(took, _)| took.as_nanos() / HOP.as_nanos())
+        .max()
+        .unwrap();
+    (node, hops)
 }
 
 #[test]
@@ -72,6 +73,7 @@ fn a_follower_of_three_answers_in_three_hops_and_otherwise_the_leader_in_four() 
             "{nodes} nodes"
         );
     }
+
     let mut s = cluster(3, true);
     assert_eq!(
         replier(&mut s).0,
@@ -84,20 +86,22 @@ fn a_follower_of_three_answers_in_three_hops_and_otherwise_the_leader_in_four() 
 fn a_distant_follower_loses_the_tie() {
     let mut s = cluster(3, false);
     let (far, _) = replier(&mut s);
+
     s.network_mut().set_distance(Party::Node(far), 2 * HOP);
     writes(&mut s, 200);
     let (node, hops) = replier(&mut s);
     assert!(node != far && hops == 3, "n{node} answers in {hops} hops");
 }
 
-/// docs/internals/protocol/normal-case.md#order-and-replier [a paused replier gets eight writes of
-/// a sequential client, and each costs a timeout]
+/// If a paused replier kept being chosen, eight of a sequential client's writes would each cost a
+/// timeout.
 #[test]
 fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
     for dies in [false, true] {
         for delay in sample((0..8).map(|step| HOP * step / 2), 2) {
             let mut s = cluster(3, false);
             let (node, _) = replier(&mut s);
+
             s.client(0).begin(Add(1, 1));
             s.run_for(delay);
             if dies {
@@ -105,6 +109,7 @@ fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
             } else {
                 s.node_mut(node).pause()
             }
+
             let first = s.client(0).end(1)[0].attempts - 1;
             let later: u32 = writes(&mut s, 200)
                 .iter()

@@ -1,4 +1,7 @@
-//! Clusters in which every process has real protectors (docs/internals/protocol/keys.md).
+//! Keys are rotated while a client keeps its old one. Every process here uses real packet
+//! protectors.
+//!
+//! See docs/internals/protocol/keys.md.
 
 use std::time::Duration;
 
@@ -12,22 +15,24 @@ use crate::common::{begin, call, cluster, converge};
 /// Three durable nodes behind a gateway, with a client that has written once.
 fn sealed() -> World {
     let mut world = cluster(3, |config| {
-        (config.seals, config.node.durable, config.gateway) =
-            (true, true, Some(GatewayConfig::default()));
-        (config.clients, config.client.fan_out) = (2, r2p2::client::Route::Group);
+        config.seals = true;
+        config.node.durable = true;
+        config.gateway = Some(GatewayConfig::default());
+        config.clients = 2;
+        config.client.fan_out = r2p2::client::Route::Group;
     });
     world.elect();
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 1);
     world
 }
 
-/// Takes a step of the replacement of keys, and restarts the nodes one after the other.
-fn take(world: &mut World, step: Rotation) {
+/// Performs one step of a key rotation, and restarts the nodes in turn.
+fn rotate(world: &mut World, step: Rotation) {
     world
         .seals_mut()
         .expect("the world has seals")
         .rotate(step)
-        .expect("the step is due");
+        .expect("the steps are in order");
     world.cluster_mut().install_keys(Party::Gateway);
     for id in 1..=3 {
         world.cluster_mut().install_keys(Party::Node(id));
@@ -41,12 +46,14 @@ fn take(world: &mut World, step: Rotation) {
 #[test]
 fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
     let mut world = sealed();
-    take(&mut world, Rotation::Add);
+    rotate(&mut world, Rotation::Add);
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 2);
-    take(&mut world, Rotation::Use);
+
+    rotate(&mut world, Rotation::Use);
     assert_eq!(call(&mut world, 0, Request::Add(0, 1)), 3);
+
     world.cluster_mut().install_keys(Party::Client(1));
-    take(&mut world, Rotation::Drop);
+    rotate(&mut world, Rotation::Drop);
     begin(&mut world, 0, Request::Add(0, 100));
     world.run_for(Duration::from_millis(300));
     assert!(

@@ -1,4 +1,4 @@
-//! Attackers that spoof, change or replay packets.
+//! Attackers that spoof, modify or replay packets.
 
 mod encryption;
 mod replay_attacks;

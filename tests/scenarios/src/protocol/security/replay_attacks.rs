@@ -1,6 +1,8 @@
-//! Recorded replies (docs/internals/protocol/keys.md). A seal keeps an attacker from changing a
-//! packet, but rids recur, so a long recording has a reply for each. These tests write the rid
-//! instead.
+//! An attacker replays recorded replies.
+//!
+//! A seal prevents modifying a packet, but rids repeat, so a long enough recording has a reply for
+//! each one. These tests overwrite the rid to get the same effect. See
+//! docs/internals/protocol/keys.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,7 +21,7 @@ use crate::protocol::network::routers;
 
 const CLIENT: Party = Party::Client(0);
 
-/// An attacker on the link of the client.
+/// An attacker on the client's link.
 struct Recorder {
     answers: Rc<RefCell<Vec<Bytes>>>,
 }
@@ -35,8 +37,8 @@ impl Recorder {
         Self { answers }
     }
 
-    /// Lets `act` run, and withholds all requests of the client for `time`. Answers each of them
-    /// with everything that was recorded before.
+    /// Runs `act`, and drops the client's requests for `time`. Then answers each of them with
+    /// everything recorded so far.
     fn answer(&self, s: &mut Scenario, time: Duration, act: impl FnOnce(&mut Scenario)) {
         let replies = self.answers.take();
         let rids = Rc::new(RefCell::new(Vec::new()));
@@ -48,6 +50,7 @@ impl Recorder {
         act(s);
         s.run_for(time);
         assert!(!replies.is_empty() && !rids.borrow().is_empty());
+
         for rid in rids.take() {
             for reply in &replies {
                 let packet = [&reply[..4], &rid, &reply[6..]].concat();
@@ -59,14 +62,15 @@ impl Recorder {
     }
 }
 
-/// docs/internals/protocol/keys.md Without the rule: a recorded reply confirms a write while no
-/// node runs. A recorded DROP denies one.
+/// A recorded reply must not confirm a write while no node is running, nor a recorded DROP deny
+/// one.
 #[test]
 fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker()
         .with(|config| config.client.nonce_seed = Some(77))
         .registers();
     routers::await_worker(&mut s);
+
     let recorder = Recorder::start(&mut s);
     assert_eq!([s.add(1, 1), s.get(1)], [1, 1]);
     s.node_mut(1).resign();
@@ -76,6 +80,7 @@ fn no_recorded_packet_completes_a_request_behind_a_router() {
         s.client(0).call(Add(1, 1)),
         Outcome::NotExecuted(NotExecuted::Dropped)
     );
+
     recorder.answer(&mut s, MS, |s| {
         _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]
     });
@@ -86,13 +91,17 @@ fn no_recorded_packet_completes_a_request_behind_a_router() {
 #[test]
 fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     let cluster = Scenario::cluster(3).with(|config| {
-        (config.plain_clients, config.client.nonce_seed) = (1, Some(77));
+        config.plain_clients = 1;
+        config.client.nonce_seed = Some(77);
         config.gateway = Some(GatewayConfig::default());
     });
     let mut s = cluster.registers();
     let [_, one, other] = s.cast();
+
     let recorder = Recorder::start(&mut s);
-    (0..12).for_each(|_| _ = s.client(0).begin(Get(1)));
+    for _ in 0..12 {
+        s.client(0).begin(Get(1));
+    }
     assert!(
         s.client(0)
             .end(12)
@@ -103,12 +112,12 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
         s.applier(*id)
             .is_some_and(|applier| applier.counters().replies_sent > 0)
     }));
+
     recorder.answer(&mut s, MS, |s| _ = s.client(0).begin(Add(1, 1)));
     assert!(!s.clients().has_completions_of(0));
 }
 
-/// docs/internals/protocol/keys.md Without the rule: a recorded reply confirms a keep-alive, and
-/// the client relies on an expired lease.
+/// If a recorded reply confirmed a keep-alive, the client would rely on an expired lease.
 #[test]
 fn no_recorded_reply_extends_a_lease() {
     let expiry = 400 * MS;
@@ -116,6 +125,7 @@ fn no_recorded_reply_extends_a_lease() {
         .with(|config| config.client.session_expiry = Some(expiry))
         .registers();
     s.elect();
+
     let recorder = Recorder::start(&mut s);
     assert_eq!(s.add(1, 1), 1);
     s.run_for(expiry * 3 / 8);
@@ -126,6 +136,7 @@ fn no_recorded_reply_extends_a_lease() {
             .and_then(|client| client.session_until())
     };
     let before = until(&s);
+
     recorder.answer(&mut s, expiry / 4, |s| _ = s.client(0).begin(Add(1, 1)));
     assert_eq!(
         (until(&s), s.clients().has_completions_of(0)),

@@ -1,6 +1,7 @@
-//! Forgers that change fields in genuine messages, and send them from the address of their sender
-//! (docs/internals/protocol/keys.md, docs/internals/protocol/aggregator.md). Each does harm in a
-//! cluster without keys, and none in one with keys.
+//! Attackers that modify fields of real messages, and resend them from the original address.
+//!
+//! Each attack does harm in a cluster without keys, and none in a cluster with keys. See
+//! docs/internals/protocol/keys.md and docs/internals/protocol/aggregator.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,24 +21,25 @@ use simulator::world::{aggregator_address, peer_address};
 
 use crate::common::{MS, US, begin_pair, call_pair, read_pairs_at_once};
 
-/// Sender, receiver and bytes of packets.
+/// The sender, receiver and bytes of each captured packet.
 type Heard = Rc<RefCell<Vec<(Party, Party, Bytes)>>>;
 
-/// Records the messages of this kind.
+/// Captures the messages of kind `what`.
 fn listen(s: &mut Scenario, what: &'static str) -> Heard {
     let all = Heard::default();
     let heard = Rc::clone(&all);
     s.network_mut().lose_when(move |flight| {
-        let fits = flight.what == what && flight.from != Party::Raw;
-        heard
-            .borrow_mut()
-            .extend(fits.then(|| (flight.from, flight.to, flight.packet.clone())));
+        if flight.what == what && flight.from != Party::Raw {
+            heard
+                .borrow_mut()
+                .push((flight.from, flight.to, flight.packet.clone()));
+        }
         false
     });
     all
 }
 
-/// The same packet with a changed message.
+/// Returns a copy of `packet` with its message modified by `change`.
 fn forge(packet: &Bytes, change: impl FnOnce(&mut Envelope, &mut Message)) -> Bytes {
     let header_len = usize::from(packet[1]);
     let (mut envelope, mut message) =
@@ -48,8 +50,8 @@ fn forge(packet: &Bytes, change: impl FnOnce(&mut Envelope, &mut Message)) -> By
         .into()
 }
 
-/// Returns what a packet protector passes on if a forger flips those bits of the ciphertext in
-/// which `forged` differs. With a stream cipher alone, that would be `forged`.
+/// Seals `genuine`, flips the ciphertext bits in which `forged` differs, and returns what the
+/// receiver accepts. With an unauthenticated stream cipher, that would be `forged`.
 fn through_protectors(
     [sender, receiver]: &mut [PacketProtector; 2],
     genuine: &Bytes,
@@ -61,18 +63,18 @@ fn through_protectors(
     };
     let at = peer_address(1);
     let mut sealed = sender.seal(batch, 0, at, genuine, true)?.to_vec();
+
     let body = usize::from(sealed[1]);
     let differences = genuine.iter().zip(forged).skip(genuine[1].into());
-    sealed[body..]
-        .iter_mut()
-        .zip(differences)
-        .for_each(|(byte, (old, new))| *byte ^= old ^ new);
+    for (byte, (old, new)) in sealed[body..].iter_mut().zip(differences) {
+        *byte ^= old ^ new;
+    }
     receiver
         .open(batch.now, 0, at, &mut sealed)
         .map(|range| Bytes::copy_from_slice(&sealed[range]))
 }
 
-/// Whether a forger of such messages breaks an invariant or deposes a leader.
+/// Whether forging messages of kind `what` breaks an invariant or deposes the leader.
 fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
     let source = Source::new(&Secret::new([7; 32]));
     let mut protectors = [1, 2].map(|thread| {
@@ -82,6 +84,7 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
             ..ProtectorConfig::new(Secret::new([thread; 32]), 0)
         })
     });
+
     let mut s = Scenario::cluster(5)
         .seed(seed)
         .with(|config| config.collect = true)
@@ -89,11 +92,13 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
     let heard = listen(&mut s, what);
     let [leader, reached, ..] = s.cast::<5>();
     s.add(1, 1);
+
     s.lose("append").from(leader).not_to(reached);
     s.client(0).begin(Add(1, 1));
     s.run_for(MS);
     let last = s.last(leader);
     let term = s.term(leader);
+
     for (from, to, genuine) in heard.take() {
         let (Party::Node(from), Party::Node(to)) = (from, to) else {
             continue;
@@ -102,7 +107,9 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
             Message::Append(append) => append.commit = last,
             Message::AppendAck(ack) => ack.matched = last,
             Message::Vote(vote) => {
-                (envelope.term, vote.pre, vote.transfer) = (term + 5, false, true)
+                envelope.term = term + 5;
+                vote.pre = false;
+                vote.transfer = true;
             }
             _ => envelope.term = term + 5,
         });
@@ -110,16 +117,20 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
             through_protectors(&mut protectors, &genuine, &genuine).as_ref(),
             Some(&genuine)
         );
+
         let arriving = if has_keys {
             through_protectors(&mut protectors, &genuine, &forged)
         } else {
             Some(forged)
         };
-        if let Some(packet) = arriving.filter(|_| what != "append" || to == reached) {
+        if let Some(packet) = arriving
+            && (what != "append" || to == reached)
+        {
             s.network_mut()
                 .send_raw(peer_address(from), peer_address(to), packet);
         }
     }
+
     s.run_for(5 * MS);
     s.observer().violation().is_some()
         || (1..=5).any(|node| s.commit(node) >= last || s.term(node) != term)
@@ -138,12 +149,14 @@ fn changed_fields_do_harm_only_without_keys() {
     }
 }
 
-/// A group of five with keys, whose aggregator is at work.
+/// A group of five with keys and an armed aggregator.
 fn aggregated(unicast: bool) -> Scenario {
     let with_keys = |config: &mut simulator::WorldConfig| {
-        (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+        config.node.mode = Mode::HovercraftPlusPlus;
+        config.aggregators = 1;
         read_pairs_at_once(config);
-        (config.node.digest_key, config.unicast) = (DigestKey::new([7; 16]), unicast);
+        config.node.digest_key = DigestKey::new([7; 16]);
+        config.unicast = unicast;
     };
     let mut s = Scenario::cluster(5).with(with_keys).registers();
     s.elect();
@@ -157,11 +170,13 @@ fn tags_prove_what_an_honest_aggregator_says() {
     for unicast in [false, true] {
         let mut s = aggregated(unicast);
         let leader = s.elect();
+
         s.lose("heartbeat");
         s.lose("commit_notice");
         s.client(0).begin_many(50, Add(1, 1));
         s.client(0).values(50);
         s.run_for(MS);
+
         assert!((1..=5).all(|node| s.commit(node) == s.last(leader)));
         let counters = s.counters(leader);
         assert_eq!(
@@ -174,11 +189,13 @@ fn tags_prove_what_an_honest_aggregator_says() {
     }
 }
 
-/// The leader sends no notice after an AggCommit, so a replier would wait for the next heartbeat.
+/// The leader sends no notice after an AggCommit, so a replier that discarded it would have to wait
+/// for the next heartbeat.
 #[test]
 fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     let mut s = aggregated(false);
     let [leader, late, ..] = s.cast::<5>();
+
     let appends = listen(&mut s, "append");
     s.lose("append|heartbeat|commit_notice")
         .from(leader)
@@ -186,6 +203,7 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(MS);
     assert!(s.commit(late) < s.commit(leader));
+
     s.lose("agg_commit");
     s.network_mut().send_raw(
         peer_address(leader),
@@ -196,8 +214,8 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     assert_eq!(s.commit(late), s.commit(leader));
 }
 
-/// Two of five nodes have two entries. The aggregator invents the third acknowledgement from all
-/// that it has seen, and changes the Append that it passes on.
+/// Only two of five nodes have the last two entries. A compromised aggregator forges a third
+/// acknowledgement from what it has seen, and modifies the Append that it forwards.
 #[test]
 fn a_captured_aggregator_commits_nothing() {
     let mut s = aggregated(true);
@@ -206,6 +224,7 @@ fn a_captured_aggregator_commits_nothing() {
         ["agg_commit", "append", "append_ack"].map(|what| listen(&mut s, what));
     call_pair(&mut s, 0, Add(1, 1));
     s.run_for(MS);
+
     s.lose("append")
         .not_to(reached)
         .not_to(Party::Aggregator(0));
@@ -218,7 +237,7 @@ fn a_captured_aggregator_commits_nothing() {
         heard
             .borrow()
             .last()
-            .expect("the aggregator is at work")
+            .expect("the aggregator is in use")
             .2
             .clone()
     };
@@ -234,15 +253,21 @@ fn a_captured_aggregator_commits_nothing() {
                     .find(|figures| figures.id.node().0 == reached)
                     .unwrap();
                 said.commit = last;
-                said.members.iter_mut().for_each(|figures| match lie {
-                    0 => {}
-                    1 => figures.matched = last,
-                    2 => (figures.matched, figures.tag) = (last, genuine.tag),
-                    _ => *figures = genuine,
-                });
+                for figures in &mut said.members {
+                    match lie {
+                        0 => {}
+                        1 => figures.matched = last,
+                        2 => {
+                            figures.matched = last;
+                            figures.tag = genuine.tag;
+                        }
+                        _ => *figures = genuine,
+                    }
+                }
             })
         })
         .collect();
+
     let append = newest(&appends);
     let commit = |_: &mut Envelope, message: &mut Message| {
         if let Message::Append(append) = message {
@@ -250,6 +275,7 @@ fn a_captured_aggregator_commits_nothing() {
         }
     };
     forged.push(forge(&append, commit));
+
     for packet in forged {
         assert!(may_come_from_aggregator(&packet));
         for to in [leader, reached] {
@@ -265,7 +291,7 @@ fn a_captured_aggregator_commits_nothing() {
             .all(|node| s.counters(*node).agg_commit_indexes_ignored_unproved >= 4)
     );
 
-    // The packet protector of a node refuses these under the aggregator's key.
+    // A node's packet protector rejects these if they're sealed with the aggregator's key.
     let without_digest = [
         &[append[0], 8],
         &append[2..8],
@@ -274,6 +300,7 @@ fn a_captured_aggregator_commits_nothing() {
     .concat();
     assert!(is_for_aggregator(&without_digest) && !may_come_from_aggregator(&without_digest));
     assert!(!may_come_from_aggregator(&newest(&acks)));
+
     s.network_mut().heal();
     s.client(0).end(2);
     assert_eq!(s.get(1), 3);
@@ -286,9 +313,11 @@ fn tags_of_an_earlier_term_count_for_nothing() {
     call_pair(&mut s, 0, Add(1, 1));
     let old = s.elect();
     let recorded = commits.borrow().last().unwrap().2.clone();
+
     s.cluster_mut().request_transfer(None).unwrap();
     let leader = s.until_another_leads(old);
     s.run_for(50 * MS);
+
     let term = s.term(leader);
     let arm = s
         .aggregator(0)
@@ -299,8 +328,10 @@ fn tags_of_an_earlier_term_count_for_nothing() {
         let Message::AggCommit(said) = message else {
             unreachable!()
         };
-        (envelope.term, said.arm) = (term, arm);
+        envelope.term = term;
+        said.arm = arm;
     });
+
     s.network_mut()
         .send_raw(aggregator_address(), peer_address(leader), forged);
     s.run_for(MS);

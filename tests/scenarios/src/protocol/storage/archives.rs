@@ -1,8 +1,8 @@
-//! Continuous backup and point-in-time recovery
-//! (docs/internals/protocol/archive.md#archive-and-replay).
+//! Continuous backup and point-in-time recovery.
 //!
-//! Every replay here is compared with the state and the metadata that the replicas had at its
-//! entry.
+//! The archiver runs into an uncommitted tail, a restore, a skipped entry, an upgrade, a compacted
+//! log, or a clock that was set back. Every replay is compared with the state and metadata that the
+//! replicas had at that entry. See docs/internals/protocol/archive.md#archive-and-replay.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -28,9 +28,9 @@ use simulator::{Party, Registers, World, WorldConfig};
 
 use crate::common::{Hooked, Hooks, MS, SECOND};
 
-/// The register on which each write panics.
+/// Adding to this register panics.
 const POISONED: u64 = 13;
-/// Number of entries that the nodes keep with [`short_log`].
+/// Number of entries that nodes retain with [`short_log`].
 const SHORT_LOG: usize = 20;
 
 #[test]
@@ -40,7 +40,8 @@ fn an_uncommitted_tail_that_a_later_leader_replaces_is_not_archived() {
     let committed = c.write(2);
     c.catch_up();
 
-    // The archiver and the client still reach the old leader, and only that node.
+    // The old leader is cut off from its followers, but the archiver still reaches it, and the
+    // client reaches nothing else.
     let cut = [first, second].map(|id| {
         [
             c.s.lose("*").from(old).to(id),
@@ -59,10 +60,9 @@ fn an_uncommitted_tail_that_a_later_leader_replaces_is_not_archived() {
     assert!(c.s.last(old) > committed && replies.hits() > 0);
     assert_eq!(c.list().histories()[0].last(), committed);
 
-    cut.iter()
-        .flatten()
-        .chain([&requests])
-        .for_each(|rule| c.s.stop(rule));
+    for rule in cut.iter().flatten().chain([&requests]) {
+        c.s.stop(rule);
+    }
     c.until("the tail is replaced", |c| {
         c.s.counters(old).entries_replaced > 0 && c.s.client(0).outstanding() == 0
     });
@@ -80,7 +80,9 @@ fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_ar
     c.catch_up();
 
     let backups = [1, 2, 3].map(|id| (id, c.replay(Target::Entry(good)).unwrap()));
-    c.s.all().into_iter().for_each(|id| c.s.node_mut(id).kill());
+    for id in c.s.all() {
+        c.s.node_mut(id).kill();
+    }
     c.pass(10 * MS);
     c.s.cluster_mut().begin_restore(lost, good);
     for (id, backup) in backups {
@@ -91,6 +93,7 @@ fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_ar
         ));
         c.s.node_mut(id).start();
     }
+
     c.client = 1;
     assert_eq!(c.call(Get(1)), 3);
     c.catch_up();
@@ -118,9 +121,9 @@ fn a_recovery_from_a_survivor_that_is_behind_starts_another_history() {
     let end = c.write(8);
     c.catch_up();
 
-    [leader, follower]
-        .into_iter()
-        .for_each(|id| c.s.node_mut(id).kill());
+    for id in [leader, follower] {
+        c.s.node_mut(id).kill();
+    }
     c.pass(10 * MS);
     c.s.network_mut().heal();
     c.until("the survivor knows no leader", |c| {
@@ -128,6 +131,7 @@ fn a_recovery_from_a_survivor_that_is_behind_starts_another_history() {
     });
     assert!(c.s.cluster_mut().begin_recovery(survivor) < end);
     c.s.node_mut(survivor).recover().unwrap();
+
     c.client = 1;
     c.write(1);
     c.catch_up();
@@ -161,7 +165,9 @@ fn a_skipped_entry_is_replayed_although_the_archive_ends_before_the_decision() {
     c.catch_up();
     c.replay_every_entry();
 
-    (skipped + 1..=end).for_each(|index| c.remove_segment(index));
+    for index in skipped + 1..=end {
+        c.remove_segment(index);
+    }
     assert_eq!(c.list().histories()[0].last(), skipped);
     c.replay(Target::Entry(skipped)).unwrap();
 }
@@ -236,7 +242,10 @@ fn a_dead_archiver_costs_the_nodes_nothing_and_returns_to_a_gap() {
 
     let error = c.replay(Target::Entry(before + 5)).unwrap_err();
     assert!(
-        matches!(error, ArchiveError::Gap { first, last, .. } if (first, last) == (before + 1, after)),
+        matches!(
+            error,
+            ArchiveError::Gap { first, last, .. } if (first, last) == (before + 1, after)
+        ),
         "{error}"
     );
     let error = c.replay(Target::Time(old.until.unwrap() + MS)).unwrap_err();
@@ -277,7 +286,7 @@ fn entries_that_only_a_follower_still_has_close_the_gap() {
 fn entries_are_read_back_from_the_wal_through_a_tiny_cache() {
     let mut c = Cluster::archived(|config| {
         durable(config);
-        // Each read of the WAL then returns a single entry.
+        // This makes each WAL read return a single entry.
         config.node.limits.retention.entries_max = 3;
     });
     let leader = c.s.elect();
@@ -337,9 +346,9 @@ fn a_time_that_occurs_twice_after_accept_time_is_refused() {
 
     c.restart_with_clock_error(Duration::ZERO);
     c.pass(250 * MS);
-    c.s.all()
-        .into_iter()
-        .for_each(|id| c.s.node_mut(id).accept_time());
+    for id in c.s.all() {
+        c.s.node_mut(id).accept_time();
+    }
     c.pass(200 * MS);
     c.write(1);
     c.catch_up();
@@ -380,6 +389,7 @@ fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
         c.write(1);
         c.catch_up();
     }
+
     c.until("the archiver takes another base", |c| {
         c.archiving.status().bases == 2
     });
@@ -409,6 +419,7 @@ fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
 fn the_archive_names_a_key_that_was_revoked_after_the_target() {
     let mut c = Cluster::archived(|_| {});
     let before = c.write(1);
+
     let mut terminal = Terminal::new(Purpose::Members);
     terminal.start(&mut c.s, "revoke", None, async |operator| {
         operator
@@ -419,6 +430,7 @@ fn the_archive_names_a_key_that_was_revoked_after_the_target() {
     c.until("the key is revoked", |c| {
         terminal.poll(&mut c.s).map(Result::unwrap).is_some()
     });
+
     let after = c.write(1);
     c.catch_up();
 
@@ -444,26 +456,28 @@ fn a_replay_gets_neither_past_a_missing_file_nor_past_the_last_time() {
 
     let until = c.list().histories()[0].ranges()[0].until.unwrap();
     assert_eq!(c.replay(Target::Time(until)).unwrap().info.index, end);
-    assert!(
-        matches!(c.replay(Target::Time(until + MS)), Err(ArchiveError::AfterEnd { last, .. }) if last == end)
-    );
+    assert!(matches!(
+        c.replay(Target::Time(until + MS)),
+        Err(ArchiveError::AfterEnd { last, .. }) if last == end
+    ));
 
     c.remove_segment(missing);
-    assert!(
-        matches!(c.replay(Target::Entry(end)), Err(ArchiveError::Gap { first, .. }) if first == missing)
-    );
+    assert!(matches!(
+        c.replay(Target::Entry(end)),
+        Err(ArchiveError::Gap { first, .. }) if first == missing
+    ));
     c.replay(Target::Entry(missing - 1)).unwrap();
 }
 
-/// A killed archiver may leave a segment whose name is not synced, and an idle cluster causes no
-/// later sync.
+/// A killed archiver may leave a segment whose directory entry isn't synced, and an idle cluster
+/// never triggers another sync.
 #[test]
 fn what_a_restarted_archiver_reports_as_archived_survives_a_power_loss() {
     let mut c = Cluster::archived(|_| {});
     c.write(1);
     c.catch_up();
 
-    // After half of the crashes, the machine keeps its power until the end of the round.
+    // After half of the crashes, the machine keeps power until the end of the round.
     for changes in (0..5).cycle().take(40) {
         c.archiving.disk().set_trap(Some((Trap::Crash, changes)));
         c.write(1);
@@ -482,16 +496,15 @@ fn short_log(config: &mut WorldConfig) {
     config.node.limits.retention.entries_max = SHORT_LOG;
 }
 
-/// Three nodes, and the machine of an archiver that writes each entry to a segment of its own.
+/// Three nodes, and an archiver that writes each entry to its own segment.
 struct Cluster {
     s: Scenario,
     archiving: Archiving,
     /// The client that writes.
     client: usize,
-    /// The program that replays.
+    /// The build that replays.
     program: usize,
-    /// See [`Counting::bonus`]. It applies to the copies of the service that are created from now
-    /// on.
+    /// The [`Counting::bonus`] for services created from now on.
     bonus: Rc<Cell<u64>>,
 }
 
@@ -522,7 +535,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a cluster whose archive has its first base. It has had no request, and so has no
+    /// Returns a cluster whose archive has its first base. It has seen no request yet, so it has no
     /// time of day.
     fn archived(change: impl FnOnce(&mut WorldConfig)) -> Self {
         let mut cluster = Self::new(change);
@@ -594,7 +607,7 @@ impl Cluster {
         });
         match self.s.client(client).end(1).remove(0).outcome {
             Outcome::Ok(reply) => decode_reply(&reply).expect("the reply is a number"),
-            other => panic!("an operation ended as {other:?}"),
+            other => panic!("an operation completed as {other:?}"),
         }
     }
 
@@ -622,11 +635,11 @@ impl Cluster {
             self.s.node_mut(id).kill();
             self.s.host_mut(id).settings_mut().time_of_day_error = ahead.as_nanos() as i64;
         }
-        self.s
-            .all()
-            .into_iter()
-            .for_each(|id| self.s.node_mut(id).start());
-        // The request reaches the new leader before that has executed any entry after its snapshot.
+        for id in self.s.all() {
+            self.s.node_mut(id).start();
+        }
+
+        // This request reaches the new leader before it has executed anything after its snapshot.
         self.write(1);
     }
 
@@ -641,7 +654,7 @@ impl Cluster {
         )
     }
 
-    /// Requires one range, which ends with the leader's log.
+    /// Asserts that the archive is one range up to the end of the leader's log, and replays it.
     #[track_caller]
     fn replay_to_the_end(&mut self) {
         let [range] = self.list().histories()[0].ranges()[..] else {
@@ -679,9 +692,9 @@ impl Cluster {
     }
 }
 
-/// Registers that multiply each addition by the active version, in a program of `VERSION`.
+/// Registers that multiply each addition by the active version.
 struct Counting<const VERSION: u32> {
-    /// A change of behaviour without a new version: it is added to each addition.
+    /// Added to each addition, to change behaviour without a new version.
     bonus: u64,
 }
 

@@ -1,7 +1,7 @@
-//! Durable nodes: acknowledged operations survive although every process may die at any step
-//! (docs/internals/protocol/invariants.md#rafts-guarantees,
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
-//! docs/internals/protocol/restart.md).
+//! On durable nodes, acknowledged operations survive even if every process dies at any step.
+//!
+//! See docs/internals/protocol/restart.md and
+//! docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
             for n in 1..=10 {
                 assert_eq!(call(&mut world, 0, Add(1, 1)), n);
             }
+
             for id in 1..=nodes {
                 world.node_mut(id).kill();
             }
@@ -47,8 +48,8 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
     }
 }
 
-/// All nodes lose power at the same time, four times, under load. No acknowledged write may be lost
-/// or executed twice.
+/// All nodes lose power at once, four times, under load. No acknowledged write may be lost or
+/// executed twice.
 #[test]
 fn no_write_is_lost_when_all_nodes_die_at_once() {
     for seed in sample(0..12, 2) {
@@ -61,6 +62,7 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
             config.client.timeout = 1000 * SECOND;
         });
         world.elect();
+
         for round in 0..4 {
             for _ in 0..10 {
                 for client in 0..3 {
@@ -74,6 +76,7 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
             world.run_for(3 * MS);
             restart_all(&mut world, 3);
         }
+
         let mut replies: Vec<u64> = (0..3)
             .flat_map(|client| drain(&mut world, client, 40))
             .map(|c| value(&c))
@@ -84,8 +87,8 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
     }
 }
 
-/// A process can die between any two of its outputs. Examples are after handing a batch to the disk
-/// and before sending the acknowledgement, or after executing an entry and before answering.
+/// A process can die between any two of its outputs, such as between handing a batch to the disk
+/// and acknowledging it, or between executing an entry and replying.
 #[test]
 fn writes_survive_a_crash_of_a_node_at_any_step() {
     for step in sample(0..60, 6) {
@@ -98,6 +101,7 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
             let victim = if leads { leader } else { leader % 3 + 1 };
             call(&mut world, 0, Add(1, 1));
             call(&mut world, 1, Add(1, 1));
+
             world.host_mut(victim).crash_after(step);
             for _ in 0..14 {
                 begin(&mut world, 0, Add(1, 1));
@@ -109,6 +113,7 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
                 world.node(victim).is_none(),
                 "the node reached step {step} and died"
             );
+
             restart_all(&mut world, 3);
             let mut replies: Vec<u64> = (0..2)
                 .flat_map(|client| drain(&mut world, client, 14))
@@ -125,14 +130,15 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
     }
 }
 
-/// A voter that forgets its vote could vote twice in one term (docs/internals/protocol/restart.md).
-/// A durable node must remember its vote even if it dies directly after voting.
+/// A node that forgot its vote could vote twice in one term, so it must remember it even if it dies
+/// right after voting.
 #[test]
 fn a_vote_survives_a_crash() {
     for seed in sample(0..20, 2) {
         let mut world = durable(seed, 5, |_| {});
-        // No node hears a leader for long. So there is one election after another, and voters die
-        // during them.
+
+        // No node hears a leader for long, so elections follow each other and voters die during
+        // them.
         world
             .network_mut()
             .lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
@@ -143,6 +149,7 @@ fn a_vote_survives_a_crash() {
             world.run_for(MS);
             world.node_mut(victim).start();
         }
+
         world.network_mut().heal();
         world.elect();
         assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
@@ -157,6 +164,7 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
         let leader = world.elect();
         let victim = if victim_leads { leader } else { leader % 3 + 1 };
         call(&mut world, 0, Add(1, 1));
+
         world.disk_mut(victim).set_fault(Some(DiskFault::Full));
         assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
         assert_eq!(call(&mut world, 0, Add(1, 1)), 3);
@@ -168,6 +176,7 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
             matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"),
             "{reason}"
         );
+
         world.disk_mut(victim).set_fault(None);
         world.node_mut(victim).start();
         assert_eq!(call(&mut world, 0, Add(1, 1)), 4);
@@ -181,6 +190,7 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
     let mut world = durable(1, 3, |config| config.client.timeout = 1000 * SECOND);
     world.elect();
     call(&mut world, 0, Add(1, 1));
+
     for id in 1..=2 {
         world.disk_mut(id).set_fault(Some(DiskFault::Broken));
     }
@@ -190,6 +200,7 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
         world.client_mut(0).take_completions().is_empty(),
         "one node of three cannot commit"
     );
+
     for id in 1..=2 {
         world.disk_mut(id).set_fault(None);
     }
@@ -198,14 +209,15 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
     converge(&mut world);
 }
 
-/// docs/internals/protocol/restart.md: a node with a replaced disk has forgotten its votes and
-/// acknowledgements, so it must not continue under the known identity.
+/// A node with a replaced disk has forgotten its votes and acknowledgements, and lost the file that
+/// marks its identity as used. It must not carry on under that identity.
 #[test]
 fn a_replaced_disk_is_refused() {
     let mut world = durable(1, 3, |_| {});
     let leader = world.elect();
     let victim = leader % 3 + 1;
     call(&mut world, 0, Add(1, 1));
+
     world.node_mut(victim).kill();
     world.disk_mut(victim).replace();
     world.node_mut(victim).start();
@@ -217,8 +229,8 @@ fn a_replaced_disk_is_refused() {
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
-/// A restarted node executes its log again without answering. A sessionless client may already use
-/// the same RPC id for another request.
+/// A sessionless client may have reused an RPC id by now, so replaying the log must not send
+/// replies.
 #[test]
 fn a_restarted_node_executes_its_log_without_answering() {
     let mut world = durable(1, 3, |_| {});
@@ -228,10 +240,12 @@ fn a_restarted_node_executes_its_log_without_answering() {
         call(&mut world, 0, Get(1));
     }
     converge(&mut world);
+
     for id in 1..=3 {
         world.node_mut(id).kill();
     }
     restart_all(&mut world, 3);
+
     let replies = std::rc::Rc::new(std::cell::Cell::new(0));
     let seen = std::rc::Rc::clone(&replies);
     world.network_mut().lose_when(move |flight| {
@@ -240,6 +254,7 @@ fn a_restarted_node_executes_its_log_without_answering() {
         }
         false
     });
+
     world.elect();
     converge(&mut world);
     assert!(
@@ -252,7 +267,7 @@ fn a_restarted_node_executes_its_log_without_answering() {
     assert_eq!(call(&mut world, 0, Add(1, 1)), 31);
 }
 
-/// Heartbeats never wait for a disk. So a leader keeps its role even if a sync takes longer than an
+/// Heartbeats never wait for the disk, so the leader stays even if a sync takes longer than an
 /// election timeout.
 #[test]
 fn slow_disks_cause_no_elections() {
@@ -263,6 +278,7 @@ fn slow_disks_cause_no_elections() {
         jitter: 40 * MS,
     });
     let term = term_of(&world, leader);
+
     for n in 1..=10 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), n);
     }
@@ -270,9 +286,9 @@ fn slow_disks_cause_no_elections() {
     converge(&mut world);
 }
 
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: a leader whose disk hangs
-/// still sends heartbeats, so no node replaces it. It must transfer leadership itself, or the group
-/// would stall without any error.
+/// A leader whose disk hangs still sends heartbeats, so nobody replaces it. It must hand over by
+/// itself, or the group would stall without any error. See
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership() {
     let mut world = durable(1, 3, |config| {
@@ -281,6 +297,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     });
     let leader = world.elect();
     call(&mut world, 0, Add(1, 1));
+
     world.host_mut(leader).volume_mut().set_speed(DiskConfig {
         latency: 10_000 * SECOND,
         jitter: Duration::ZERO,
@@ -288,6 +305,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     for n in 2..=20 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), n);
     }
+
     assert_ne!(world.leader(), Some(leader));
     assert_eq!(counters(&world, leader).leadership_transferred_hang, 1);
     assert!(
@@ -297,8 +315,8 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     );
 }
 
-/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the group would execute
-/// one window for each sync of its leader. If all disks are slow, no other node would do better.
+/// A slow disk on the leader limits the group to one window per sync. If all disks are slow,
+/// though, no other node would do better.
 #[test]
 fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     let slow = DiskConfig {
@@ -308,12 +326,14 @@ fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     for is_alone in [true, false] {
         let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);
         let leader = world.elect();
-        (1..=3)
-            .filter(|id| *id == leader || !is_alone)
-            .for_each(|id| world.host_mut(id).volume_mut().set_speed(slow));
+
+        for id in (1..=3).filter(|id| *id == leader || !is_alone) {
+            world.host_mut(id).volume_mut().set_speed(slow);
+        }
         for n in 1..=10 {
             assert_eq!(call(&mut world, 0, Add(1, 1)), n);
         }
+
         assert_eq!(world.leader() != Some(leader), is_alone);
         assert_eq!(
             world.counter_totals()["leadership_transferred_hang"],
@@ -322,8 +342,8 @@ fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     }
 }
 
-/// docs/internals/protocol/invariants.md#everything-is-bounded: a follower whose disk hangs keeps
-/// its log in memory within the limits, even while the rest of the group continues.
+/// The rest of the group keeps going, but the follower's in-memory log must not grow with it. See
+/// docs/internals/protocol/invariants.md#everything-is-bounded.
 #[test]
 fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
     const BYTES: usize = 20_000;
@@ -334,6 +354,7 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
     });
     let leader = world.elect();
     let hangs = leader % 3 + 1;
+
     let large = |n: u64| {
         let mut body = Add(1, n).encode().to_vec();
         body.resize(1_000, 0);
@@ -343,6 +364,7 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         world.client_mut(0).submit(Class::Write, large(1));
         drain(&mut world, 0, 1);
     }
+
     world.host_mut(hangs).volume_mut().set_speed(DiskConfig {
         latency: 10_000 * SECOND,
         jitter: Duration::ZERO,

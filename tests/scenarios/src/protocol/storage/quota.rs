@@ -1,4 +1,6 @@
-//! Tables that exceed the quota (docs/internals/protocol/upgrades.md#quota).
+//! Tables that exceed the quota.
+//!
+//! See docs/internals/protocol/upgrades.md#quota.
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
@@ -38,7 +40,7 @@ fn put(key: u32) -> Request {
     Put(key, String::new())
 }
 
-/// Returns the number of rows in a reply, or `None` for a refusal because of the quota.
+/// Returns the row count in a reply, or `None` if the write was refused because of the quota.
 fn rows(outcome: Outcome) -> Option<u64> {
     match outcome {
         Outcome::Ok(reply) => Some(decode(&reply).unwrap()),
@@ -72,7 +74,7 @@ fn writes_resume_when_space_is_freed() {
         cluster(3, |_| {}),
     ];
     for mut s in clusters {
-        // Exactly the usage of one row.
+        // Set the quota to exactly the size of one row.
         call(&mut s, encode(&put(1)));
         let used = quota(&s, s.leader().unwrap()).used;
         set_quota(&mut s, Some(used));
@@ -120,7 +122,7 @@ fn a_sessionless_write_gets_no_reply_and_has_no_effect() {
 #[test]
 fn a_bundle_loses_only_its_growing_writes() {
     let mut s = cluster(3, |config| config.client.bundle_max = BUNDLE_MAX.into());
-    // A client enlarges its bundles step by step.
+    // A client grows its bundles gradually.
     call_together(&mut s, &[1, 2].map(put));
     call_together(&mut s, &[1, 2, 3, 4].map(put));
     set_quota(&mut s, Some(0));
@@ -157,7 +159,7 @@ fn the_quota_applies_to_the_first_write_after_a_restart() {
         config.storage.is_small = true;
     });
     let default = quota(&s, 1).bytes;
-    assert!(default < 1 << 30, "the default follows the disks");
+    assert!(default < 1 << 30, "the default depends on the disk size");
     call(&mut s, encode(&put(1)));
     set_quota(&mut s, Some(0));
 
@@ -181,7 +183,9 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     }
 
     // All writes reach the leader before it has applied the first one.
-    (1..=3).for_each(|id| s.set_sync_time(id, 30 * MS));
+    for id in 1..=3 {
+        s.set_sync_time(id, 30 * MS);
+    }
     for client in 0..CLIENTS {
         s.client(client).begin((
             Class::Write,
@@ -194,8 +198,8 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     assert_eq!(executed, (1 << 20) / 50_000);
 }
 
-/// The simulator replays only the calls that can change the state, so a refusal must change
-/// nothing.
+/// The simulator only replays calls that can change the state, so a refusal must not change
+/// anything.
 #[test]
 fn a_refused_write_expires_no_idempotency_key() {
     let mut s = cluster(3, |_| {});

@@ -1,5 +1,5 @@
-//! Schedules with restarts and slow disks. Reviewers found them: each once broke a guarantee or
-//! kept a reply back.
+//! Restarts and slow disks. Each schedule was found in review, and once broke a guarantee or
+//! withheld a reply.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,20 +25,21 @@ use simulator::registers::Request::Add;
 use simulator::world::{DiskConfig, addresses, peer_address};
 use simulator::{Flight, Party, Registers};
 
-/// A restarted node executes the entries that it finds in its log without answering. Entries that
-/// replace an uncommitted part of that log are new, and the node may be their replier.
+/// A restarted node replays its log without replying. But entries that replace an uncommitted part
+/// of that log are new, and it may be their replier.
 ///
 /// 1. The leader, cut off with one client, writes 30 entries to its own disk only, and is killed.
 /// 2. The other nodes elect a new leader.
 /// 3. The old leader restarts, and new entries replace the 30 uncommitted ones.
-/// 4. The restarted node must answer those new entries whose replier it is.
+/// 4. The restarted node must answer the new entries that are assigned to it.
 #[test]
 fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     let mut world = durable(1, 3, |config| config.clients = 2);
     let old = world.elect();
     call(&mut world, 0, Add(1, 1));
     call(&mut world, 1, Add(1, 1));
-    // Isolate the leader with one client: the entries it orders are on its own disk only.
+
+    // Isolate the leader with one client, so that its entries reach only its own disk.
     let before = world.node(old).unwrap().consensus().log().last();
     for id in (1..=3).filter(|id| *id != old) {
         world.network_mut().block(Party::Node(old), Party::Node(id));
@@ -51,12 +52,14 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
         world.node(old).unwrap().consensus().persisted() >= before + 20,
         "the entries are on the old leader's disk"
     );
+
     world.node_mut(old).kill();
     for ticket in lost {
         world.client_mut(1).cancel(ticket);
     }
     world.network_mut().heal();
     world.elect();
+
     let replies = Rc::new(Cell::new(0));
     let seen = Rc::clone(&replies);
     world.network_mut().lose_when(move |flight| {
@@ -65,6 +68,7 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
         }
         false
     });
+
     world.node_mut(old).start();
     world.run_for(10 * MS);
     for _ in 0..20 {
@@ -72,11 +76,13 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     }
     drain(&mut world, 0, 20);
     converge(&mut world);
+
     let node = world.node(old).unwrap();
     assert!(
         node.counters().entries_replaced >= 20,
         "its uncommitted entries were replaced"
     );
+
     let log = node.consensus().log();
     let term = node.consensus().term();
     let owed = (before + 1..=log.last())
@@ -91,10 +97,10 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     assert_eq!(replies.get(), owed);
 }
 
-/// A group of one leads at once, because it needs no other vote. But it must not lead the same term
-/// twice, so it orders nothing before the term is on disk.
+/// A group of one needs no other vote, so it leads immediately. But it must not lead the same term
+/// twice, so it orders nothing until the term is on disk.
 ///
-/// 1. The node starts on a disk that needs 5 ms for a sync, and leads.
+/// 1. The node starts on a disk that takes 5 ms to sync, and becomes the leader.
 /// 2. It is killed before its term is on disk, and restarts.
 /// 3. It must lead in a new term and order requests.
 #[test]
@@ -109,6 +115,7 @@ fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
         let ticket = begin(&mut world, 0, Add(1, 1));
         assert!(world.run_until(SECOND, |world| world.leader().is_some()));
         world.run_for(4 * MS);
+
         world.client_mut(0).cancel(ticket);
         world.client_mut(0).take_completions();
         world.node_mut(1).kill();
@@ -117,8 +124,8 @@ fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
     }
 }
 
-/// A vote needs two syncs, one after the other. Even if they take longer than an election timeout,
-/// the group must elect a leader.
+/// A vote takes two consecutive syncs. The group must elect a leader even if those take longer than
+/// an election timeout.
 #[test]
 fn slow_disks_do_not_prevent_elections() {
     for (seed, millis) in sample([(1, 15), (2, 30), (3, 60), (4, 150)], 2) {
@@ -126,6 +133,7 @@ fn slow_disks_do_not_prevent_elections() {
             let mut world = durable(seed, nodes, |_| {});
             let leader = world.elect();
             call(&mut world, 0, Add(1, 1));
+
             world.cluster_mut().set_disks(DiskConfig {
                 latency: Duration::from_millis(millis),
                 jitter: MS,
@@ -133,6 +141,7 @@ fn slow_disks_do_not_prevent_elections() {
             world.node_mut(leader).kill();
             let elected = world.run_until(20 * SECOND, |world| world.leader().is_some());
             assert!(elected, "{nodes} nodes, {millis} ms: {world:?}");
+
             world.node_mut(leader).start();
             assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
             converge(&mut world);
@@ -140,8 +149,7 @@ fn slow_disks_do_not_prevent_elections() {
     }
 }
 
-/// A follower of an idle leader restarts. It must learn the commit index and execute its log,
-/// although there are no new entries and no election.
+/// The follower must learn the commit index and execute its log without any new entry or election.
 #[test]
 fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
     for nodes in [2, 3, 5] {
@@ -152,22 +160,23 @@ fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
         }
         converge(&mut world);
         let term = term_of(&world, leader);
+
         let follower = leader % nodes + 1;
         world.node_mut(follower).kill();
         world.node_mut(follower).start();
         converge(&mut world);
+
         let last = world.node(leader).unwrap().consensus().log().last();
         assert_eq!(world.node(follower).unwrap().applied(), last);
         assert_eq!(term_of(&world, leader), term, "no election was needed");
     }
 }
 
-/// docs/internals/protocol/invariants.md#rafts-guarantees: a node acknowledges in a term only after
-/// that term is on disk.
+/// A node only acknowledges entries in a term once that term is on disk.
 ///
-/// Otherwise the node could restart in an earlier term. The leader of that term could replace
-/// entries that the node has acknowledged. The later leader would still count on them, and would
-/// send only what follows, forever.
+/// Otherwise it could restart in an earlier term, whose leader could replace entries that it has
+/// acknowledged. The later leader would still count on those, and would never resend them. See
+/// docs/internals/protocol/invariants.md#rafts-guarantees.
 #[test]
 fn an_acknowledgement_waits_until_the_term_is_on_disk() {
     let mut core = Core::new(
@@ -177,6 +186,7 @@ fn an_acknowledgement_waits_until_the_term_is_on_disk() {
         },
         &[1, 1],
     );
+
     core.append(3, 3, (2, 1), &[], 2);
     let said = core.outputs();
     let batch = said.iter().find_map(|output| match output {
@@ -194,12 +204,13 @@ fn an_acknowledgement_waits_until_the_term_is_on_disk() {
         matched(&said).iter().all(|matched| *matched == 0),
         "the term is not on disk yet"
     );
+
     core.persisted(1);
     assert_eq!(matched(&core.outputs()), [2]);
 }
 
-/// Entries that were replaced and came back are persisted only when their second write is done.
-/// Between the two writes the disk contains the entries that replaced them.
+/// Entries that were replaced and then restored only count as persisted after their second write,
+/// because until then the disk holds their replacements.
 #[test]
 fn entries_that_come_back_are_persisted_only_by_their_second_write() {
     for separate in [true, false] {
@@ -210,17 +221,20 @@ fn entries_that_come_back_are_persisted_only_by_their_second_write() {
         if separate {
             batches += persists(&core.outputs());
         }
-        // Another leader that has the entries of term 2.
+
+        // A third leader restores the entries from term 2.
         core.append(2, 4, (0, 0), &[2, 2, 2, 2], 0);
         if separate {
             batches += persists(&core.outputs());
         }
+
         core.persisted(1);
         assert_eq!(
             core.node.consensus().persisted(),
             0,
             "{batches} batches written"
         );
+
         batches += persists(&core.outputs());
         for number in 2..batches {
             core.persisted(number);
@@ -230,30 +244,32 @@ fn entries_that_come_back_are_persisted_only_by_their_second_write() {
                 "{number} of {batches}"
             );
         }
+
         core.persisted(batches);
         assert_eq!(core.node.consensus().persisted(), 4);
         assert_eq!(matched(&core.outputs()), [4]);
     }
 }
 
-/// Entries before a replaced part count as persisted as soon as they are on disk, even while the
+/// Entries before a replaced suffix count as persisted once they're on disk, even while the
 /// replacement is still being written.
 #[test]
 fn entries_before_a_replaced_part_are_persisted_without_it() {
     let mut core = Core::new(HardState::default(), &[]);
     core.append(2, 2, (0, 0), &[2, 2, 2, 2], 0);
     assert_eq!(persists(&core.outputs()), 1);
+
     core.append(3, 3, (2, 2), &[3], 0);
     core.persisted(1);
     assert_eq!(core.node.consensus().persisted(), 2);
     assert_eq!(persists(&core.outputs()), 1);
+
     core.persisted(2);
     assert_eq!(core.node.consensus().persisted(), 3);
 }
 
-/// docs/internals/protocol/normal-case.md#commit: in a group of three, the leader's persisted index
-/// and this node's own persisted index make a majority. So the follower may commit only what it has
-/// persisted itself.
+/// In a group of three, the leader and one follower are a majority, so a follower can commit early,
+/// but only what both have persisted. See docs/internals/protocol/normal-case.md#commit.
 #[test]
 fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     let mut core = Core::new(HardState::default(), &[]);
@@ -261,11 +277,12 @@ fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     core.receive(2, 0, &Message::PeerHelloAck(core.peer_hello_ack));
     core.outputs();
     assert_eq!(core.node.consensus().commit(), 0);
+
     core.persisted(1);
     assert_eq!(core.node.consensus().commit(), 2);
 }
 
-/// docs/internals/protocol/restart.md: a restarted node continues with the vote that it had stored.
+/// A restarted node honours the vote that it stored. See docs/internals/protocol/restart.md.
 #[test]
 fn a_restarted_node_does_not_vote_twice_in_a_term() {
     let vote = Vote {
@@ -284,6 +301,7 @@ fn a_restarted_node_does_not_vote_twice_in_a_term() {
             },
             &[1],
         );
+
         core.receive(from, 5, &Message::Vote(vote));
         let replies: Vec<bool> = messages(&core.outputs())
             .into_iter()
@@ -296,22 +314,22 @@ fn a_restarted_node_does_not_vote_twice_in_a_term() {
     }
 }
 
-/// The core of node 1 of three, without a world. The test itself decides when the disk reports a
-/// write.
+/// Node 1 of three, without a simulated world, so that the test decides when disk writes complete.
 struct Core {
     node: Node,
-    /// The PeerHelloAck for this process.
+    /// The PeerHelloAck that confirms this process.
     peer_hello_ack: PeerHelloAck,
 }
 
 impl Core {
-    /// Restarts the node with one log entry for each of these terms.
+    /// Restarts the node with one log entry for each of `terms`.
     fn new(hard_state: HardState, terms: &[Term]) -> Self {
         let mut config = NodeConfig::new(
             voter(1),
             Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))),
         );
         config.durable = true;
+
         let records: Vec<_> = terms
             .iter()
             .map(|term| StoredRecord {
@@ -321,9 +339,10 @@ impl Core {
             })
             .collect();
         let mut journal = MemoryJournal::default();
-        (1..)
-            .zip(records)
-            .for_each(|(index, record)| journal.put_record(index, record));
+        for (index, record) in (1..).zip(records) {
+            journal.put_record(index, record);
+        }
+
         let stored = Stored {
             hard_state,
             log: journal.terms().clone(),
@@ -363,8 +382,8 @@ impl Core {
         .unwrap();
     }
 
-    /// Delivers an Append from the leader of `term`. It follows the entry with the given index and
-    /// term, and all its entries are of one term.
+    /// Delivers an Append from the leader of `term`, following entry `prev`. All of `terms` must be
+    /// equal.
     fn append(
         &mut self,
         from: u16,
@@ -440,7 +459,7 @@ fn messages(outputs: &[Output]) -> Vec<Message> {
         .collect()
 }
 
-/// The acknowledged indices in these outputs.
+/// Returns the indexes that `outputs` acknowledge.
 fn matched(outputs: &[Output]) -> Vec<LogIndex> {
     let acks = messages(outputs)
         .into_iter()

@@ -1,5 +1,6 @@
-//! Snapshots: taking them, starting from them, and transferring them to other nodes
-//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! Taking snapshots, starting from them, and transferring them to other nodes.
+//!
+//! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -16,7 +17,7 @@ use simulator::registers::Request::{Add, Get};
 use simulator::world::request_address;
 use simulator::{Party, WorldConfig};
 
-/// A cluster of durable nodes that keep little of their log and take snapshots often.
+/// Like [`short_log`], but the nodes have disks.
 fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
     short_log(seed, nodes, |config| {
         config.node.durable = true;
@@ -24,7 +25,7 @@ fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Clus
     })
 }
 
-/// A cluster of nodes that keep little of their log.
+/// A cluster whose nodes retain few entries and take snapshots often.
 fn short_log(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
     cluster_of(seed, nodes, |config| {
         let limits = &mut config.node.limits;
@@ -37,7 +38,7 @@ fn short_log(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cl
     })
 }
 
-/// Writes the given number of registers, 50 at a time. The pauses leave time for snapshots.
+/// Writes `registers` registers, 50 at a time, with pauses that leave time for snapshots.
 fn fill(world: &mut Cluster, client: usize, registers: u64) {
     for from in (0..registers).step_by(50) {
         let keys = from..registers.min(from + 50);
@@ -64,6 +65,7 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
         );
         assert_eq!(node.snapshots().count(), 1, "older ones are removed");
     }
+
     let follower = leader % 3 + 1;
     let applied = world.node(follower).unwrap().applied();
     world.node_mut(follower).kill();
@@ -71,8 +73,9 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
     let node = world.node(follower).unwrap();
     assert!(
         node.applied() > 100 && node.applied() <= applied,
-        "the snapshot is there directly after the start: {node:?}"
+        "the snapshot is loaded at startup: {node:?}"
     );
+
     converge(&mut world);
     assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
     converge(&mut world);
@@ -94,6 +97,7 @@ fn a_group_that_loses_power_continues_from_snapshots() {
             }
             world.elect();
         }
+
         converge(&mut world);
         assert_eq!(call(&mut world, 1, Get(1000)), 5);
         assert!(
@@ -103,7 +107,7 @@ fn a_group_that_loses_power_continues_from_snapshots() {
     }
 }
 
-/// Isolates a node while the rest of the group orders more entries than it keeps in its log.
+/// Isolates a node while the others order more entries than their logs retain.
 fn leave_behind(world: &mut Cluster, id: u16) {
     world.network_mut().isolate(id, &[]);
     fill(world, 0, 300);
@@ -124,8 +128,10 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
             let leader = world.elect();
             let behind = leader % 3 + 1;
             leave_behind(&mut world, behind);
+
             world.network_mut().heal();
             converge(&mut world);
+
             let leader = world.leader().unwrap();
             assert_eq!(
                 counters(&world, behind).snapshots_installed,
@@ -143,10 +149,12 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
                 0,
                 "the leader sends none of it"
             );
+
             assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
             converge(&mut world);
-            // After the transfer no node reads the snapshot. Only durable nodes still need one, for
-            // a restart.
+
+            // Once the transfer is over, only durable nodes keep the snapshot, because they need it
+            // to restart.
             world.run_for(SECOND);
             for id in 1..=3 {
                 assert_eq!(
@@ -174,6 +182,7 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
         let leader = world.elect();
         let behind = leader % 5 + 1;
         leave_behind(&mut world, behind);
+
         world.network_mut().heal();
         // Keep 20 operations in flight, so that the log grows while the node catches up.
         let mut outstanding = 0;
@@ -195,6 +204,7 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
             "seed {seed}: {world:?} {:?}",
             counters(&world, behind)
         );
+
         world
             .network_mut()
             .set_config(simulator::NetworkConfig::default());
@@ -210,6 +220,7 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
     leave_behind(&mut world, behind);
     fill(&mut world, 0, 2000);
     converge_except(&mut world, behind);
+
     world.network_mut().heal();
     let source = Rc::new(Cell::new(0));
     let seen = Rc::clone(&source);
@@ -222,6 +233,7 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
         }
         false
     });
+
     assert!(world.run_until(
         5 * SECOND,
         |world| counters(world, behind).snapshot_chunks_received > 2
@@ -232,6 +244,7 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
         0,
         "the transfer is still incomplete"
     );
+
     world.node_mut(source).kill();
     let done = |world: &mut Cluster| counters(world, behind).snapshots_installed == 1;
     assert!(
@@ -244,6 +257,7 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
         "{:?}",
         counters(&world, behind)
     );
+
     world.node_mut(source).start();
     converge(&mut world);
 }
@@ -255,17 +269,20 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         let leader = world.elect();
         let behind = leader % 3 + 1;
         leave_behind(&mut world, behind);
+
         world.network_mut().heal();
         assert!(world.run_until(
             5 * SECOND,
             |world| counters(world, behind).snapshot_chunks_received > 0
         ));
+
         world.host_mut(behind).crash_after(outputs);
         world.run_for(20 * MS);
         if world.node(behind).is_some() {
             world.host_mut(behind).spare();
             world.node_mut(behind).kill();
         }
+
         world.node_mut(behind).start();
         converge(&mut world);
         assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
@@ -283,11 +300,13 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
         let behind = leader % 5 + 1;
         leave_behind(&mut world, behind);
         fill(&mut world, 0, 1000);
+
         world.network_mut().heal();
         assert!(world.run_until(
             5 * SECOND,
             |world| counters(world, behind).snapshot_chunks_received > 0
         ));
+
         for _ in 0..3 {
             let Some(leader) = world.leader() else { break };
             world.node_mut(leader).kill();
@@ -295,13 +314,14 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
             world.node_mut(leader).start();
             world.elect();
         }
+
         converge(&mut world);
         assert_eq!(call(&mut world, 0, Add(1000, 1)), 3);
         converge(&mut world);
     }
 }
 
-/// A session survives a snapshot: a retransmitted request gets its old reply and is not executed
+/// A request that is retransmitted after a snapshot gets its original reply, and isn't executed
 /// again.
 ///
 /// 1. Client 1 writes, and the reply is lost.
@@ -317,13 +337,15 @@ fn sessions_survive_snapshots() {
     });
     world.elect();
     assert_eq!(call(&mut world, 1, Add(7, 1)), 1);
-    // The reply is lost. Afterwards only the snapshots contain the session.
+
+    // Lose the reply. Later, the session exists only in the snapshots.
     world
         .network_mut()
         .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     let ticket = begin(&mut world, 1, Add(7, 1));
     world.run_for(20 * MS);
     fill(&mut world, 0, 200);
+
     for id in 1..=3 {
         world.node_mut(id).kill();
     }
@@ -331,6 +353,7 @@ fn sessions_survive_snapshots() {
         world.node_mut(id).start();
     }
     world.elect();
+
     world.network_mut().heal();
     let completions = drain(&mut world, 1, 1);
     assert_eq!(value(&completions[0]), 2, "{ticket:?}");
@@ -338,16 +361,17 @@ fn sessions_survive_snapshots() {
     converge(&mut world);
 }
 
-/// A late copy of a sessionless request is not executed again by a leader that started from a
-/// snapshot.
+/// A leader that started from a snapshot must not execute a delayed duplicate of a sessionless
+/// request.
 ///
-/// 1. The request is executed. Its entry then leaves every log, because of snapshots.
+/// 1. The request is executed, and snapshots then remove its entry from every log.
 /// 2. All nodes restart from their snapshots.
 /// 3. A copy of the request arrives.
 #[test]
 fn sessionless_requests_are_remembered_across_snapshots() {
     let mut world = durable(1, 3, |_| {});
     world.elect();
+
     let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let head = MessageHead {
         kind: MessageType::Request,
@@ -364,10 +388,12 @@ fn sessionless_requests_are_remembered_across_snapshots() {
         }
         world.run_for(5 * MS);
     };
+
     send(&mut world);
     fill(&mut world, 0, 200);
     converge(&mut world);
     assert_eq!(world.service::<Registers>(1).value(5), 1);
+
     for id in 1..=3 {
         world.node_mut(id).kill();
     }
@@ -378,6 +404,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
             "the request's entry has left the log"
         );
     }
+
     world.elect();
     send(&mut world);
     world.run_for(SECOND);
@@ -389,12 +416,13 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     );
 }
 
-/// If there is no room for a snapshot, the node continues without one and can take it later.
+/// A node without disk space for a snapshot keeps running, and can take one later.
 #[test]
 fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     let mut world = short_log(1, 3, |_| {});
     let leader = world.elect();
     fill(&mut world, 0, 30);
+
     world
         .host_mut(leader)
         .volume_mut()
@@ -410,6 +438,7 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
         (1, 0)
     );
     assert_eq!(call(&mut world, 0, Add(1000, 1)), 2, "the node still works");
+
     world
         .host_mut(leader)
         .volume_mut()

@@ -1,5 +1,7 @@
-//! Nodes that lose their tables, or run out of disk space
-//! (docs/internals/protocol/snapshots.md#tables, docs/internals/protocol/snapshots.md#disk-space).
+//! Nodes that lose their tables or run out of disk space.
+//!
+//! See docs/internals/protocol/snapshots.md#tables and
+//! docs/internals/protocol/snapshots.md#disk-space.
 
 use bytes::Bytes;
 use hovercraft_core::node::StopReason;
@@ -13,10 +15,10 @@ use simulator::world::Squeeze;
 
 use crate::common::{MS, SECOND, config_of, converge, counters, drain};
 
-/// Number of entries after which a checkpoint is due. The journal keeps eight times as many.
+/// Entries between checkpoints. The WAL retains eight times as many.
 const CHECKPOINT_AFTER: usize = 5;
 
-/// Counts how often each request has come.
+/// Counts how often it has seen each request.
 #[derive(Default)]
 struct Tally(ByteTable);
 
@@ -42,16 +44,19 @@ impl StateMachine for Tally {
     }
 }
 
-/// Three durable nodes with small disks, whose journals no longer have their first entries.
+/// Three durable nodes with small disks, whose WALs have already been compacted.
 fn cluster() -> World {
     let mut config = config_of(1, 3);
-    (config.node.durable, config.storage.is_small, config.spares) = (true, true, 2);
+    config.node.durable = true;
+    config.storage.is_small = true;
+    config.spares = 2;
     config.node.limits.retention.entries_max = CHECKPOINT_AFTER;
     config.node.limits.snapshots = config
         .node
         .limits
         .snapshots
         .with_checkpoints_after(1 << 20, CHECKPOINT_AFTER as u64);
+
     let mut world = World::new(config, Tally::default);
     world.elect();
     write(&mut world, 12 * CHECKPOINT_AFTER);
@@ -68,11 +73,13 @@ fn write(world: &mut World, count: usize) {
     }
 }
 
-/// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without
+/// Corrupts the tables of `ids`, and waits until their scrubbers notice and they restart without
 /// them.
 fn lose_tables(world: &mut World, ids: &[u16]) {
-    ids.iter()
-        .for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
+    for id in ids {
+        assert!(world.host_mut(*id).volume_mut().damage_snapshot(0));
+    }
+
     let is_lost = |world: &World, id: &u16| {
         world
             .node(*id)
@@ -86,6 +93,7 @@ fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
     let mut world = cluster();
     world.node_mut(3).kill();
     write(&mut world, 4 * CHECKPOINT_AFTER);
+
     world.network_mut().isolate(1, &[]);
     lose_tables(&mut world, &[1, 2]);
     world.network_mut().heal();
@@ -98,6 +106,7 @@ fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
             .iter()
             .all(|id| world.applier(*id).unwrap().applied() == 0)
     );
+
     world.node_mut(3).start();
     write(&mut world, 1);
     converge(&mut world);
@@ -119,20 +128,26 @@ fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
         assert!(world.run_until(5 * SECOND, |world| world.nodes().members_settled()));
     }
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    (1..=5).for_each(|id| world.network_mut().isolate(id, &[]));
+
+    for id in 1..=5 {
+        world.network_mut().isolate(id, &[]);
+    }
     lose_tables(&mut world, &[1, 2]);
-    (3..=5).for_each(|id| world.node_mut(id).kill());
+    for id in 3..=5 {
+        world.node_mut(id).kill();
+    }
     world.network_mut().heal();
     assert!(
         !world.run_until(3 * SECOND, |world| world.leader().is_some()),
-        "two of five are no majority"
+        "two of five are not a majority"
     );
+
     world.node_mut(5).start();
     write(&mut world, 1);
     converge(&mut world);
 }
 
-/// The fault model promises no progress here, so the operator has to choose what to lose.
+/// The fault model doesn't promise progress here, so the operator has to choose what to lose.
 #[test]
 fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_intact_node() {
     let mut world = cluster();
@@ -172,12 +187,14 @@ fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
         .max();
     world.node_mut(3).kill();
     write(&mut world, 12 * CHECKPOINT_AFTER);
+
     world
         .host_mut(3)
         .volume_mut()
         .squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
     world.node_mut(3).start();
     world.run_for(2 * SECOND);
+
     let status = world.node(3).unwrap().status(world.now());
     assert_eq!(status.missing_room.unwrap().bytes, 1);
     assert!(

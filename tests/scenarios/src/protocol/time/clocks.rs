@@ -1,5 +1,6 @@
-//! Clocks that start at any time, run at different rates, jump ahead and stand still. A process
-//! knows only its own clock, and no two clocks agree.
+//! Clocks that start at arbitrary times, drift, jump ahead or stand still.
+//!
+//! A process knows only its own clock, and no two clocks agree.
 
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ fn depose(world: &mut Cluster, leader: u16) -> u16 {
     world.elect()
 }
 
-/// Sessions expire only after minutes of virtual time. This configuration has long ticks, so that a
-/// test can run through them quickly.
+/// Uses long ticks, so that a test can quickly run through the minutes that a session takes to
+/// expire.
 fn lengthen_timeouts(config: &mut WorldConfig) {
     config.clients = 2;
     config.client.timeout = HOUR;
@@ -49,24 +50,27 @@ fn log_time(world: &Cluster, id: u16) -> Duration {
         .since(r2p2::Instant::ZERO)
 }
 
-/// docs/internals/protocol/sessions.md [a new leader whose clock is one hour ahead expires all
-/// sessions]
+/// A new leader whose clock is an hour ahead must not expire every session. See
+/// docs/internals/protocol/sessions.md.
 ///
 /// 1. The clocks of both followers jump one hour ahead.
-/// 2. The leader is killed, and one of the followers leads next.
+/// 2. The leader is killed, and one of the followers takes over.
 /// 3. Log time must continue from the last entry, and the client's session must still be valid.
 #[test]
 fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
     assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
+
     for id in others(&world, leader) {
         world.clocks_mut().jump(Party::Node(id), HOUR);
     }
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
+
     let before = log_time(&world, leader);
     let new = depose(&mut world, leader);
     assert!(world.local_now(Party::Node(new)).since(world.now()) >= HOUR);
+
     begin(&mut world, 0, Add(1, 1));
     assert_eq!(
         drain(&mut world, 0, 1)[0].outcome,
@@ -78,10 +82,11 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     converge(&mut world);
 }
 
-/// A leader whose clock is behind log time must not stop log time. An unused session still expires.
+/// Log time must keep advancing under a leader whose clock is behind it, so that idle sessions
+/// still expire.
 ///
 /// 1. The leader's clock jumps one hour ahead, so log time is ahead of all other clocks.
-/// 2. The leader is killed, and a node with a slower clock leads.
+/// 2. The leader is killed, and a node whose clock didn't jump takes over.
 /// 3. Client 0 writes, its reply is lost, and it waits 700 s before it retransmits.
 /// 4. The retransmission must be answered with EXPIRED, and must not be executed again.
 #[test]
@@ -93,18 +98,22 @@ fn sessions_expire_under_a_leader_whose_clock_is_behind() {
         config.client.retransmit_max = 800 * SECOND;
     });
     let leader = world.elect();
-    // The leader's clock jumps ahead before any entry is ordered, and stays ahead of all others.
+
+    // Jump before any entry is ordered, so that this clock stays ahead of all the others.
     world.clocks_mut().jump(Party::Node(leader), HOUR);
     let leader = world.elect();
     assert_eq!(call(&mut world, 1, Add(1, 1)), 1);
+
     let new = depose(&mut world, leader);
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
+
     let rule = world
         .network_mut()
         .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
     begin(&mut world, 0, Add(1, 1));
     world.run_for(650 * SECOND);
     assert_eq!(call(&mut world, 1, Get(1)), 3);
+
     world.network_mut().remove_rule(rule);
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Expired);
     assert_eq!(
@@ -116,18 +125,20 @@ fn sessions_expire_under_a_leader_whose_clock_is_behind() {
     converge(&mut world);
 }
 
-/// A restarted process has a clock that begins at zero again. Timers, sessions and log time must
-/// still work.
+/// A restarted process's clock starts from zero again. Timers, sessions and log time must still
+/// work.
 #[test]
 fn log_time_never_goes_back_when_clocks_restart_at_zero() {
     let mut world = cluster(3, |config| config.node.durable = true);
     world.elect();
     world.run_for(60 * SECOND);
+
     let mut expected = 0;
     for _ in 0..6 {
         let leader = world.elect();
         expected += 1;
         assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
+
         let before = log_time(&world, leader);
         world.node_mut(leader).kill();
         world.node_mut(leader).start();
@@ -137,6 +148,7 @@ fn log_time_never_goes_back_when_clocks_restart_at_zero() {
                 .since(r2p2::Instant::ZERO)
                 < MS
         );
+
         let new = world.elect();
         expected += 1;
         assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
@@ -145,8 +157,8 @@ fn log_time_never_goes_back_when_clocks_restart_at_zero() {
     converge(&mut world);
 }
 
-/// Clock rates differ by up to a tenth, and clocks start up to a day apart. The group must elect
-/// one leader, which must keep its role.
+/// Clocks drift by up to 10%, and start up to a day apart. The group must elect one leader and keep
+/// it.
 #[test]
 fn a_leader_keeps_its_role_although_clocks_drift() {
     for seed in sample(0..10, 2) {
@@ -160,6 +172,7 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
         });
         let leader = world.elect();
         let term = term_of(&world, leader);
+
         for _ in 0..20 {
             for client in 0..3 {
                 begin(&mut world, client, Add(1, 1));
@@ -169,19 +182,21 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
             }
             world.run_for(30 * MS);
         }
+
         assert_eq!(term_of(&world, leader), term, "seed {seed}");
         assert_eq!(call(&mut world, 0, Get(1)), 60);
         converge(&mut world);
     }
 }
 
-/// The clock of each node and of the client jumps ahead in turn, with operations in flight. Every
-/// operation must end and take effect once.
+/// Each node's clock, and then the client's, jumps ahead while operations are in flight. Every
+/// operation must complete and take effect exactly once.
 #[test]
 fn every_operation_ends_once_although_clocks_jump() {
     for by in [7 * MS, 300 * MS, 20 * SECOND] {
         let mut world = cluster(3, |config| config.client.timeout = HOUR);
         world.elect();
+
         let jumping = [
             Party::Node(1),
             Party::Node(2),
@@ -196,18 +211,20 @@ fn every_operation_ends_once_although_clocks_jump() {
             world.clocks_mut().jump(party, by);
             drain(&mut world, 0, 20);
         }
+
         assert_eq!(call(&mut world, 0, Get(1)), 80, "{by:?}");
         world.elect();
         converge(&mut world);
     }
 }
 
-/// The clock of the leader is set back by a minute, so it stands still for that time. The group
-/// must elect another leader. When the clock runs again, the old leader must follow.
+/// The leader's clock is set back by a minute, so it stands still for that long. The group must
+/// elect another leader, which the old one follows once its clock runs again.
 #[test]
 fn a_leader_whose_clock_stands_still_is_replaced() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
+
     world
         .clocks_mut()
         .set_back(Party::Node(leader), 60 * SECOND);
@@ -217,6 +234,7 @@ fn a_leader_whose_clock_stands_still_is_replaced() {
         replaced,
         "a leader that sends no heartbeats must be replaced"
     );
+
     for _ in 0..10 {
         begin(&mut world, 0, Add(1, 1));
     }
@@ -224,24 +242,27 @@ fn a_leader_whose_clock_stands_still_is_replaced() {
     assert_eq!(replies, 10);
     assert_eq!(world.local_now(Party::Node(leader)), shown);
     assert_eq!(world.observer().faults().clock_stalls, 1);
+
     world.run_for(61 * SECOND);
     assert!(world.local_now(Party::Node(leader)) > shown);
     converge(&mut world);
 }
 
-/// The clock of a client runs at half speed. The client must retransmit half as often, and
-/// otherwise behave the same.
+/// A client's clock runs at half speed. It should retransmit half as often, and otherwise behave
+/// the same.
 #[test]
 fn a_client_with_a_slow_clock_retransmits_less_often() {
     let copies = |ppm: i64| {
         let mut world = cluster(3, |_| {});
         world.elect();
         call(&mut world, 0, Add(1, 1));
+
         world.clocks_mut().set_drift(Party::Client(0), ppm);
         world
             .network_mut()
             .lose_when(|flight| flight.what == "response");
         begin(&mut world, 0, Add(1, 1));
+
         let sent = world.observer().faults().cut;
         world.run_for(2 * SECOND);
         (
@@ -249,6 +270,7 @@ fn a_client_with_a_slow_clock_retransmits_less_often() {
             world.client(0).outstanding(),
         )
     };
+
     let (even, _) = copies(0);
     let (slow, outstanding) = copies(-500_000);
     assert!(slow < even, "{slow} answers lost instead of {even}");

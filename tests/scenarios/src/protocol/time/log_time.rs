@@ -1,6 +1,8 @@
-//! Promises about time and tokens that outlive restarts, wrong clocks and lost data
-//! (docs/internals/protocol/sessions.md, docs/internals/protocol/clusters.md#time-of-day,
-//! docs/internals/protocol/clusters.md#timelines).
+//! Guarantees about time and tokens when an idle cluster restarts, all clocks jump, or the end of
+//! the log is lost.
+//!
+//! See docs/internals/protocol/clusters.md#time-of-day and
+//! docs/internals/protocol/clusters.md#timelines.
 
 use std::time::Duration;
 
@@ -16,30 +18,35 @@ const YEAR_S: i64 = 365 * 24 * 3600;
 
 fn durable(seed: u64) -> Office {
     office(seed, |config| {
-        (config.node.durable, config.clients) = (true, 2)
+        config.node.durable = true;
+        config.clients = 2;
     })
 }
 
-/// A running cluster that has agreed on a time, with clocks that are so many seconds ahead.
+/// Returns a running cluster that has agreed on a time, with clocks `error_s` seconds ahead.
 fn started(seed: u64, error_s: i64) -> Office {
     let mut world = durable(seed);
     set_clocks(&mut world, error_s);
-    // The first processes have read their clocks already, and would see a jump.
+    // The first processes have already read their clocks, and would see this as a jump.
     restart_all(&mut world, Duration::ZERO);
     assert_agreed(&mut world, error_s);
     world
 }
 
 fn set_clocks(world: &mut Office, error_s: i64) {
-    (1..=3).for_each(|id| {
-        world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000
-    });
+    for id in 1..=3 {
+        world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000;
+    }
 }
 
 fn restart_all(world: &mut Office, down: Duration) {
-    (1..=3).for_each(|id| world.node_mut(id).kill());
+    for id in 1..=3 {
+        world.node_mut(id).kill();
+    }
     world.run_for(down);
-    (1..=3).for_each(|id| world.node_mut(id).start());
+    for id in 1..=3 {
+        world.node_mut(id).start();
+    }
     world.elect();
 }
 
@@ -51,18 +58,17 @@ fn restart(world: &mut Office, id: u16) {
 }
 
 fn accept(world: &mut Office) {
-    world
-        .running()
-        .into_iter()
-        .for_each(|id| world.node_mut(id).accept_time());
+    for id in world.running() {
+        world.node_mut(id).accept_time();
+    }
     world.run_for(200 * MS);
 }
 
-/// Asserts that the agreed time is so many seconds ahead of the true one.
+/// Asserts that the agreed time is `error_s` seconds ahead of the true time.
 #[track_caller]
 fn assert_agreed(world: &mut Office, error_s: i64) {
     let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else {
-        panic!("the reply is no time")
+        panic!("the reply is not a time")
     };
     let nanos = world
         .true_time_of_day()
@@ -75,7 +81,7 @@ fn assert_agreed(world: &mut Office, error_s: i64) {
     );
 }
 
-/// Number of nodes that report a refusal.
+/// Returns how many nodes report that they refuse their clock.
 fn refusing(world: &Office) -> usize {
     let refuses = |id: &u16| {
         world
@@ -87,7 +93,7 @@ fn refusing(world: &Office) -> usize {
     world.running().iter().copied().filter(refuses).count()
 }
 
-/// A token, and the time until earlier leases of 5 s are over.
+/// Returns a token, and how long until earlier 5 s leases have expired.
 fn token(world: &mut Office, client: usize) -> (u64, Duration) {
     let DeskReply::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else {
         panic!("no token")
@@ -95,22 +101,25 @@ fn token(world: &mut Office, client: usize) -> (u64, Duration) {
     (token, wait)
 }
 
-/// Lets the leader continue alone.
+/// Kills all nodes, and recovers the cluster from the leader alone.
 fn recover(world: &mut Office) {
     let survivor = world.elect();
-    (1..=3).for_each(|id| world.node_mut(id).kill());
+    for id in 1..=3 {
+        world.node_mut(id).kill();
+    }
     world.node_mut(survivor).start();
     world.node_mut(survivor).recover().unwrap();
     world.run_for(100 * MS);
 }
 
-/// docs/internals/protocol/sessions.md [an idle cluster restarts, and a timer loses all the time
-/// since the last entry]
+/// When an idle cluster restarts, a timer must not lose all the time since the last entry. See
+/// docs/internals/protocol/sessions.md.
 #[test]
 fn idle_time_before_a_restart_counts_for_timers() {
     let mut world = started(1, 0);
     call(&mut world, 0, &Request::Remind(6 * SECOND));
     world.run_for(4900 * MS);
+
     restart_all(&mut world, 60 * SECOND);
     world.run_for(900 * MS);
     assert_eq!(
@@ -118,6 +127,7 @@ fn idle_time_before_a_restart_counts_for_timers() {
         [],
         "the time during which the cluster was down does not count"
     );
+
     world.run_for(1300 * MS);
     assert_eq!(desk(&world).fired.len(), 1, "at most one second is lost");
 }
@@ -129,11 +139,15 @@ fn idle_time_before_a_restart_counts_for_sessions_and_then_the_writes_end() {
         config.client.session_expiry = Some(14 * SECOND);
     });
     call(&mut world, 0, &Request::Time);
-    (1..=3).for_each(|id| world.network_mut().block(Party::Client(0), Party::Node(id)));
+
+    for id in 1..=3 {
+        world.network_mut().block(Party::Client(0), Party::Node(id));
+    }
     world.run_for(11 * SECOND);
     restart_all(&mut world, SECOND);
     world.run_for(5 * SECOND);
     assert_eq!(desk(&world).ended.len(), 1);
+
     let last = last_index(&world);
     world.run_for(11 * SECOND);
     assert_eq!(
@@ -151,39 +165,43 @@ fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
         world.run_for(100 * MS);
         assert_agreed(&mut world, 0);
         assert_eq!(refusing(&world), 3);
+
         let leader = world.elect();
         restart(&mut world, leader);
         assert_agreed(&mut world, 0);
+
         set_clocks(&mut world, 0);
         world.run_for(100 * MS);
         assert_agreed(&mut world, 0);
     }
 }
 
-/// docs/internals/protocol/clusters.md#time-of-day Without the rule: two of three nodes restart one
-/// after the other while the clocks are wrong, and their time wins.
+/// Two of three nodes restart in turn while the clocks are wrong. They must not outvote the node
+/// that saw the jump.
 #[test]
 fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
     for witness in 1..=3 {
         let mut world = started(4, 0);
         set_clocks(&mut world, YEAR_S);
         world.run_for(100 * MS);
+
         for id in (1..=3).filter(|id| *id != witness) {
             restart(&mut world, id);
             assert_agreed(&mut world, 0);
         }
+
         accept(&mut world);
         assert_agreed(&mut world, YEAR_S);
     }
 }
 
-/// docs/internals/protocol/clusters.md#time-of-day Without the rule: a node starts while the clocks
-/// are wrong, and keeps that time forever.
+/// A node that starts with a wrong clock must not stick to that time forever.
 #[test]
 fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
     let mut world = started(5, 0);
     world.host_mut(2).settings_mut().time_of_day_error = YEAR_S * 1_000_000_000;
     restart(&mut world, 2);
+
     set_clocks(&mut world, 0);
     world.run_for(100 * MS);
     assert_eq!(refusing(&world), 0);
@@ -194,6 +212,7 @@ fn a_confirmed_jump_is_followed_in_both_directions_and_fires_no_timer() {
     let mut world = started(6, 0);
     call(&mut world, 0, &Request::Remind(60 * SECOND));
     let mut last = token(&mut world, 0).0;
+
     for error_s in [YEAR_S, 0] {
         set_clocks(&mut world, error_s);
         world.run_for(100 * MS);
@@ -211,27 +230,40 @@ fn a_confirmed_jump_is_followed_in_both_directions_and_fires_no_timer() {
 #[test]
 fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
     let mut world = started(7, 0);
-    (1..=3).for_each(|id| world.node_mut(id).kill());
+    for id in 1..=3 {
+        world.node_mut(id).kill();
+    }
     set_clocks(&mut world, YEAR_S);
-    (1..=3).for_each(|id| world.node_mut(id).start());
+    for id in 1..=3 {
+        world.node_mut(id).start();
+    }
     assert_agreed(&mut world, YEAR_S);
     assert_eq!(refusing(&world), 0);
 }
 
-/// docs/internals/protocol/clusters.md#time-of-day Without the rule: all nodes once started with
-/// clocks a year ahead, and the agreed time stands still once the clocks are corrected.
+/// All nodes once started with clocks a year ahead. After the clocks are corrected, the agreed time
+/// must not stand still.
 #[test]
 fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
     let mut world = started(8, YEAR_S);
-    (1..=3).for_each(|id| world.node_mut(id).kill());
+    for id in 1..=3 {
+        world.node_mut(id).kill();
+    }
     set_clocks(&mut world, 0);
-    // The next leader knows the clocks before it knows the agreed time.
-    (1..=3).for_each(|id| world.host_mut(id).settings_mut().service_delay = 20 * MS);
-    (1..=3).for_each(|id| world.node_mut(id).start());
+
+    // Make the next leader learn the clocks before it learns the agreed time.
+    for id in 1..=3 {
+        world.host_mut(id).settings_mut().service_delay = 20 * MS;
+    }
+    for id in 1..=3 {
+        world.node_mut(id).start();
+    }
+
     call(&mut world, 0, &Request::Time);
     world.run_for(3 * SECOND);
     assert_agreed(&mut world, YEAR_S);
     assert_eq!(refusing(&world), 1, "the leader reports it");
+
     accept(&mut world);
     assert_agreed(&mut world, 0);
     assert_eq!(refusing(&world), 0);
@@ -242,9 +274,11 @@ fn a_new_timeline_has_greater_tokens_than_a_lost_end_can_have() {
     let mut world = started(9, 0);
     let before = token(&mut world, 0).0;
     world.run_for(2 * SECOND);
+
     recover(&mut world);
     let recovered = token(&mut world, 1).0;
     assert!(recovered > before + 1_000_000, "{recovered} after {before}");
+
     let empty = token(&mut started(10, 3), 0).0;
     assert!(
         empty > recovered && empty < 1 << 53,
@@ -252,8 +286,7 @@ fn a_new_timeline_has_greater_tokens_than_a_lost_end_can_have() {
     );
 }
 
-/// docs/internals/protocol/clusters.md#timelines Without the rule: the time is set back, and the
-/// next recovery repeats lost tokens.
+/// After the time is set back, the next recovery must not reissue lost tokens.
 #[test]
 fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
     let mut world = started(11, YEAR_S);
@@ -261,8 +294,10 @@ fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
     world.run_for(100 * MS);
     accept(&mut world);
     assert_agreed(&mut world, 0);
+
     let before = token(&mut world, 0).0;
     world.run_for(2 * SECOND);
+
     recover(&mut world);
     let after = token(&mut world, 1).0;
     assert!(after > before + 1_000_000, "{after} after {before}");
@@ -271,19 +306,19 @@ fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
 #[test]
 fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_timeline_are_behind() {
     let mut world = office(13, |config| {
-        (
-            config.node.durable,
-            config.clients,
-            config.client.bundle_max,
-        ) = (true, 2, 32)
+        config.node.durable = true;
+        config.clients = 2;
+        config.client.bundle_max = 32;
     });
     token(&mut world, 0);
+
     world
         .client_mut(0)
         .submit_together(vec![(Class::Write, encode(&Request::Time)); 60]);
     world.run_for(100 * MS);
     world.client_mut(0).take_completions();
     let before = token(&mut world, 0).0;
+
     set_clocks(&mut world, -10);
     recover(&mut world);
     let after = token(&mut world, 1).0;
@@ -311,12 +346,16 @@ fn one_wrong_clock_does_not_decide_the_first_token() {
 fn a_new_timeline_waits_for_earlier_leases_and_a_restart_does_not() {
     let mut world = started(13, 0);
     assert!(token(&mut world, 0).1 > 4 * SECOND);
+
     world.run_for(5 * SECOND);
     assert_eq!(token(&mut world, 0).1, Duration::ZERO);
+
     restart_all(&mut world, SECOND);
     assert_eq!(token(&mut world, 0).1, Duration::ZERO);
+
     recover(&mut world);
     assert!((4 * SECOND..5 * SECOND).contains(&token(&mut world, 1).1));
+
     world
         .cluster_mut()
         .command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60))

@@ -1,4 +1,4 @@
-//! A service with timers, messages and a lease, and a world that runs it.
+//! A service with timers, events and a lease, and a world to run it in.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -18,34 +18,34 @@ use simulator::{World, WorldConfig};
 
 use crate::common::{MS, SECOND};
 
-/// A service that does everything a service can do without a request.
+/// Does everything that a service can do without a request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Desk {
-    /// Timers that are set: their time, and the client that has asked.
+    /// Pending timers, with their deadline and the client that set them.
     pub(super) reminders: BTreeMap<u64, (Instant, ClientId)>,
-    /// Timers that have fired: id, planned and real log time.
+    /// Timers that have fired, with their id, deadline and actual log time.
     pub(super) fired: Vec<(u64, Instant, Instant)>,
     /// Everything that was sent to each session.
     pub(super) sent: BTreeMap<ClientId, Vec<Note>>,
-    /// Log time at the end of each session, and whether it has expired.
+    /// The log time at which each session ended, and whether it expired.
     pub(super) ended: BTreeMap<ClientId, (Instant, bool)>,
     holder: Option<ClientId>,
-    /// Number of timers of [`Request::Crowd`] that have fired.
+    /// Number of [`Request::Crowd`] timers that have fired.
     pub(super) crowd: u64,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Sends [`Note::Rang`] after this time.
+    /// Sends [`Note::Rang`] after this delay.
     Remind(Duration),
-    /// Sets so many timers for the same time.
+    /// Sets this many timers with the same deadline.
     Crowd(u64, Duration),
     /// Sends [`Note::Told`] to all open sessions.
     Tell(u64),
-    /// Takes the lock for this time, if it is free.
+    /// Acquires the lock for this long, if it's free.
     Acquire(Duration),
     Time,
-    /// Returns a token, and the time until earlier leases of this length are over.
+    /// Returns a token, and how long until earlier leases of this length have expired.
     Token(Duration),
 }
 
@@ -65,7 +65,7 @@ pub(super) enum Note {
 
 /// Id of the timer that ends the lease on the lock.
 const LEASE: u64 = 0;
-/// First id of the timers of [`Request::Crowd`].
+/// First timer id for [`Request::Crowd`].
 const CROWD: u64 = 1 << 32;
 
 impl Desk {
@@ -97,7 +97,7 @@ impl Service for Desk {
                 for id in CROWD..CROWD + count {
                     context
                         .set_timer(id, context.now() + after)
-                        .expect("there is room for the timers");
+                        .expect("the timers are within the limit");
                 }
             }
             Request::Tell(number) => {
@@ -161,7 +161,7 @@ impl Service for Desk {
     }
 }
 
-/// The same service with a hash of its state, so that the simulator compares the replicas.
+/// [`Desk`] with a state hash, so that the simulator compares its replicas.
 #[derive(Default)]
 pub(super) struct Hashed(Typed<Desk>);
 
@@ -191,8 +191,7 @@ impl StateMachine for Hashed {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let mut hasher = DefaultHasher::new();
-        // The simulator compares after each entry, so the ends of the lists that only grow are
+        // The simulator compares after every entry, so hashing the tail of append-only lists is
         // enough.
         fn end<T>(list: &[T]) -> (usize, &[T]) {
             (list.len(), &list[list.len().saturating_sub(4)..])
@@ -209,6 +208,8 @@ impl StateMachine for Hashed {
             .iter()
             .map(|(client, notes)| (client, end(notes)))
             .collect();
+
+        let mut hasher = DefaultHasher::new();
         hasher.write(&encode(&(
             reminders,
             end(fired),
@@ -260,7 +261,7 @@ pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Desk
     }
 }
 
-/// The state of the service on some node.
+/// Returns the service's state on any running node.
 pub(super) fn desk(world: &Office) -> &Desk {
     &world.service::<Hashed>(world.running()[0]).0.0
 }

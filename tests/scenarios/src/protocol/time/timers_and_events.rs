@@ -1,4 +1,4 @@
-//! Timers, the time of day, messages to clients, and sessions that end by themselves.
+//! Timers, the time of day, events, and session expiry.
 
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use crate::common::{MS, SECOND};
 fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     let mut world = office(1, |_| ());
     world.elect();
+
     assert_eq!(
         call(&mut world, 0, &Request::Remind(300 * MS)),
         DeskReply::Done
@@ -27,6 +28,7 @@ fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     let asked = world.now();
     world.run_for(290 * MS);
     assert_eq!(world.client_mut(0).take_events(), []);
+
     world.run_for(15 * MS);
     let rang = notes(world.client_mut(0).take_events());
     assert_eq!(rang.len(), 1);
@@ -35,7 +37,8 @@ fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
         "{:?} after {asked:?}",
         rang[0]
     );
-    // The acknowledgement is the last entry.
+
+    // The client's acknowledgement is the last entry.
     world.run_for(100 * MS);
     let last = last_index(&world);
     world.run_for(20 * SECOND);
@@ -50,6 +53,7 @@ fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
 fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
     let mut world = office(2, |config| config.clients = 2);
     world.elect();
+
     for after in 1..50 {
         call(&mut world, 0, &Request::Remind(after * 2 * MS));
         call(&mut world, 1, &Request::Tell(0));
@@ -57,6 +61,7 @@ fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
     for _ in 0..200 {
         call(&mut world, 1, &Request::Tell(0));
     }
+
     world.run_for(200 * MS);
     let desk = desk(&world);
     assert_eq!((desk.fired.len(), desk.reminders.len()), (49, 0));
@@ -74,9 +79,11 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
     let mut world = office(3, |_| ());
     world.elect();
     call(&mut world, 0, &Request::Crowd(10_000, 500 * MS));
+
     let before = last_index(&world);
     world.run_for(499 * MS);
     assert_eq!((last_index(&world), desk(&world).crowd), (before, 0));
+
     world.run_for(300 * MS);
     assert_eq!(
         (last_index(&world), desk(&world).crowd),
@@ -84,18 +91,20 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
     );
 }
 
-/// docs/internals/protocol/sessions.md [a lease of 1 s that was idle for 800 ms lasts 1 s more
-/// after the leader's death]
+/// The leader dies after a 1 s lease has been idle for 800 ms. The lease must not restart from the
+/// last entry and last another second. See docs/internals/protocol/sessions.md.
 #[test]
 fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
     let mut world = office(4, |_| ());
     let leader = world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
     let asked = world.now();
+
     world.run_for(800 * MS);
     world.node_mut(leader).kill();
     world.run_for(190 * MS);
     assert_eq!(world.client_mut(0).take_events(), []);
+
     world.run_for(100 * MS);
     let rang = notes(world.client_mut(0).take_events());
     assert!(
@@ -110,6 +119,7 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);
+
     let rule = world
         .network_mut()
         .lose_when(|flight| flight.what == "event");
@@ -117,6 +127,7 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
         call(&mut world, 1, &Request::Tell(number));
     }
     assert_eq!(world.client_mut(0).take_events(), []);
+
     world.network_mut().remove_rule(rule);
     world.run_for(500 * MS);
     let told: Vec<Note> = notes(world.client_mut(0).take_events())
@@ -124,6 +135,7 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
         .map(|(_, note)| note)
         .collect();
     assert_eq!(told, (0..40).map(Note::Told).collect::<Vec<_>>());
+
     world.run_for(500 * MS);
     let applier = world.applier(1).expect("the node runs");
     assert_eq!(
@@ -136,10 +148,12 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
 #[test]
 fn timers_and_messages_survive_a_restart_from_a_snapshot() {
     let mut world = office(7, |config| {
-        (config.clients, config.node.durable) = (2, true)
+        config.clients = 2;
+        config.node.durable = true;
     });
     world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
+
     let rule = world
         .network_mut()
         .lose_when(|flight| flight.what == "event");
@@ -148,12 +162,14 @@ fn timers_and_messages_survive_a_restart_from_a_snapshot() {
         assert!(world.node_mut(id).take_snapshot());
     }
     world.run_for(300 * MS);
+
     for id in 1..=3 {
         world.node_mut(id).kill();
     }
     for id in 1..=3 {
         world.node_mut(id).start();
     }
+
     world.network_mut().remove_rule(rule);
     world.run_for(2000 * MS);
     let got: Vec<Note> = notes(world.client_mut(0).take_events())
@@ -177,6 +193,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
         desk(&world).ended.is_empty(),
         "keep-alives keep idle sessions alive"
     );
+
     let until = world
         .client(0)
         .session_until()
@@ -189,8 +206,9 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     world.run_for(until.since(local));
     assert!(
         desk(&world).ended.is_empty(),
-        "the session exists as long as the client may believe"
+        "the session exists for as long as the client may rely on it"
     );
+
     world.run_for(150 * MS);
     assert_eq!(desk(&world).ended.len(), 1);
     assert!(
@@ -205,15 +223,17 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
             world.client_mut(0).take_events()[..],
             [(_, Event::ContactLost { .. })]
         ),
-        "the client knows it without a reply"
+        "the client notices without needing a reply"
     );
+
     world.network_mut().heal();
     world.run_for(1000 * MS);
     assert!(matches!(
         world.client_mut(0).take_events()[..],
         [(_, Event::SessionEnded)]
     ));
-    // A client that ends its session is gone at once.
+
+    // A session that its client closes ends immediately.
     world.client_mut(1).close();
     world.run_for(30 * MS);
     assert_eq!(
@@ -241,11 +261,12 @@ fn keep_alives_of_many_clients_share_entries() {
         submit(&mut world, client, &Request::Time);
     }
     world.run_for(500 * MS);
+
     let before = last_index(&world);
     world.run_for(2000 * MS);
     let entries = last_index(&world) - before;
     assert!(desk(&world).ended.is_empty());
-    // 100 clients send one update every 100 ms.
+    // Each of the 100 clients sends an update every 100 ms.
     assert!(
         (15..=200).contains(&entries),
         "{entries} entries for 2000 keep-alives"
@@ -254,14 +275,16 @@ fn keep_alives_of_many_clients_share_entries() {
 
 fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
     let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else {
-        panic!("the reply is no time")
+        panic!("the reply is not a time")
     };
     (agreed, world.true_time_of_day())
 }
 
+/// The leader's clock is ahead of all the others, and must not determine the agreed time. See
+/// docs/internals/protocol/clusters.md#time-of-day.
 #[test]
 fn the_time_of_day_is_that_of_most_clocks() {
-    // The leader itself would refuse a longer jump.
+    // The leader itself would refuse a larger jump.
     let error = 20_000_000_000;
     let mut world = office(10, |_| ());
     let leader = world.elect();
@@ -272,7 +295,8 @@ fn the_time_of_day_is_that_of_most_clocks() {
         agreed.since(right).max(right.since(agreed)) < 200 * MS,
         "{agreed:?} instead of {right:?}"
     );
-    // Another leader whose clock is right goes on.
+
+    // A leader with a correct clock takes over.
     world.node_mut(leader).kill();
     world.elect();
     let (agreed, right) = time_of_day(&mut world);
@@ -287,10 +311,14 @@ fn the_time_of_day_never_goes_back() {
     let mut world = office(11, |_| ());
     world.elect();
     let (first, _) = time_of_day(&mut world);
-    (1..=3).for_each(|id| world.host_mut(id).settings_mut().time_of_day_error = -2_000_000_000);
+
+    for id in 1..=3 {
+        world.host_mut(id).settings_mut().time_of_day_error = -2_000_000_000;
+    }
     world.run_for(100 * MS);
     let (second, _) = time_of_day(&mut world);
     assert!(second >= first, "{second:?} after {first:?}");
+
     world.run_for(3000 * MS);
     let (third, right) = time_of_day(&mut world);
     assert!(
@@ -299,18 +327,20 @@ fn the_time_of_day_never_goes_back() {
     );
 }
 
-/// docs/internals/protocol/clusters.md#time-of-day Without the rule: log time stands still for
-/// seconds without a leader, and the next request sees a time of day that is behind by as much.
+/// Log time stands still while there is no leader, but the next request must not see a time of day
+/// that lags by that much.
 #[test]
 fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
     let mut world = office(12, |_| ());
     let leader = world.elect();
     time_of_day(&mut world);
+
     let votes = world
         .network_mut()
         .lose_when(|flight| flight.what.contains("vote"));
     world.node_mut(leader).kill();
     world.run_for(4000 * MS);
+
     world.network_mut().remove_rule(votes);
     let (agreed, right) = time_of_day(&mut world);
     assert!(
@@ -322,24 +352,33 @@ fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
 #[test]
 fn the_time_of_a_replaced_entry_ends_no_lease() {
     let mut world = office(13, |config| {
-        (config.node.durable, config.clients) = (true, 2)
+        config.node.durable = true;
+        config.clients = 2;
     });
     let old = world.elect();
     call(&mut world, 0, &Request::Time);
     world.run_for(5000 * MS);
-    // Only the leader stores an entry with the late time. The others restart from the early one.
+
+    // Only the leader stores an entry with the later time. The others restart from the earlier one.
     let others = (1..=3).filter(|id| *id != old);
-    others.clone().for_each(|id| world.node_mut(id).kill());
+    for id in others.clone() {
+        world.node_mut(id).kill();
+    }
     submit(&mut world, 0, &Request::Time);
     world.run_for(10 * MS);
+
     world.node_mut(old).kill();
-    others.for_each(|id| world.node_mut(id).start());
+    for id in others {
+        world.node_mut(id).start();
+    }
     assert_eq!(
         call(&mut world, 1, &Request::Acquire(3000 * MS)),
         DeskReply::Acquired(true)
     );
+
     world.node_mut(old).start();
     world.run_for(200 * MS);
+
     let leader = world.elect();
     world
         .network_mut()
@@ -352,7 +391,7 @@ fn the_time_of_a_replaced_entry_ends_no_lease() {
     );
 }
 
-/// Faults of one random schedule.
+/// Randomly injects or repairs one fault.
 fn disturb(world: &mut Office, rng: &mut SmallRng) {
     let id = rng.random_range(1..=3);
     match rng.random_range(0..60) {
@@ -371,7 +410,7 @@ fn disturb(world: &mut Office, rng: &mut SmallRng) {
     }
 }
 
-/// Runs a cluster with faults, ends them, and waits until all messages are taken.
+/// Runs a cluster with random faults, then repairs them and waits until all events are delivered.
 fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut world = office(seed, |config| {
@@ -382,11 +421,13 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
         config.network.loss = rng.random_range(0.0..0.1);
         config.network.duplicate = 0.05;
     });
+
     for _ in 0..1500 {
         each(&mut world, &mut rng);
         disturb(&mut world, &mut rng);
         world.run_for(Duration::from_micros(rng.random_range(10..5000)));
     }
+
     world.network_mut().heal();
     world.network_mut().set_config(NetworkConfig::default());
     for id in (1..=3)
@@ -416,12 +457,14 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                 .client_mut(client)
                 .try_submit(Class::Write, encode(&request));
         });
+
         for client in 0..3 {
-            // Opens a session if the last one has ended.
+            // Open a new session if the last one has ended.
             world.client_mut(client).take_completions();
             call(&mut world, client, &Request::Time);
         }
         world.run_for(500 * MS);
+
         let desk = desk(&world).clone();
         assert!(
             desk.reminders.is_empty(),
@@ -435,8 +478,9 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                     .iter()
                     .all(|(_, planned, fired)| planned <= fired)
         );
+
         for client in 0..3 {
-            // The messages that the client has taken, by session.
+            // The events that the client received, by session.
             let mut taken = vec![Vec::new()];
             for (_, event) in world.client_mut(client).take_events() {
                 match event {
@@ -453,6 +497,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                     other => unreachable!("the client takes bytes, but got {other:?}"),
                 }
             }
+
             let last = ClientId(
                 world
                     .client(client)
@@ -469,7 +514,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                 let is_prefix = desk.sent.values().any(|sent| sent.starts_with(session));
                 assert!(
                     is_prefix,
-                    "seed {seed}: client {client} has taken messages that were not sent"
+                    "seed {seed}: client {client} received messages that were not sent"
                 );
             }
         }
@@ -481,7 +526,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
 fn a_lease_never_has_two_holders_as_the_clients_see_it() {
     const LEASE_TIME: Duration = Duration::from_millis(300);
     for seed in 100..108 {
-        // The time on its own clock until which each client holds the lock, and when it has asked.
+        // For each client, on its own clock: how long it holds the lock, and when it asked for it.
         let mut until = [Instant::ZERO; 3];
         let mut asked = [None; 3];
         let mut acquired = 0;
@@ -507,11 +552,13 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                         .map(|ticket| (ticket, local));
                 }
             }
+
             let holders = (0..3)
                 .filter(|client| until[*client] > world.local_now(Party::Client(*client)))
                 .count();
             assert!(holders <= 1, "seed {seed}: {holders} clients hold the lock");
         });
+
         assert!(
             acquired > 3,
             "seed {seed}: the lock was acquired {acquired} times"

@@ -1,5 +1,7 @@
-//! The conditions for a change of the version, how an operator holds and releases it, and how the
-//! members leave the previous version behind (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! When a new version becomes active, how an operator holds and releases it, and how members drop
+//! the previous version.
+//!
+//! See docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use simulator::{Party, Registers, World};
 
 use crate::common::{call_pair, config_of, converge, drain, read_pairs_at_once};
 
-/// Version 1: a sum. A request is the number to add, and its reply is the sum.
+/// Version 1 keeps a sum. A request is the number to add, and the reply is the new sum.
 #[derive(Default, Serialize, Deserialize)]
 struct Sum(u64);
 
@@ -43,7 +45,8 @@ impl Service for Sum {
     }
 }
 
-/// Later versions keep the amounts. Version 2 migrates from [`Sum`], and version 3 has dropped it.
+/// Later versions keep the individual amounts. Version 2 migrates from [`Sum`], and version 3 no
+/// longer supports it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(bound = "")]
 struct Amounts<const VERSION: u32, const MIGRATION_FAILS: bool = false, Event = ()> {
@@ -86,7 +89,7 @@ impl<const VERSION: u32, const FAILS: bool, Event: Message> Service
     }
 }
 
-// The numbers of the programs.
+// Indexes of the builds.
 const V1: usize = 0;
 const V2_WITH_OTHER_EVENTS: usize = 1;
 const V2_THAT_FAILS: usize = 2;
@@ -95,11 +98,11 @@ const V3: usize = 4;
 const V1_OF_NEXT_RELEASE: usize = 5;
 const V2_OF_NEXT_RELEASE: usize = 6;
 
-/// Several election timeouts, and many ticks in which a leader could change the version.
+/// Long enough for several election timeouts, and for a leader to activate a version.
 const A_WHILE: Duration = Duration::from_millis(100);
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Three nodes that have begun with version 1, and the sum of the amounts that they have added.
+/// Three nodes that started with version 1, and the sum that they should have.
 struct Cluster {
     world: World,
     durable: bool,
@@ -111,6 +114,7 @@ impl Cluster {
         fn program<S: Service + Default>() -> Program {
             Program::new(|| S::default().into_state_machine())
         }
+
         let mut config = config_of(seed, 3);
         config.node.durable = durable;
         let programs = vec![
@@ -122,6 +126,7 @@ impl Cluster {
             program::<Sum>().with_next_format(),
             program::<Amounts<2>>().with_next_format(),
         ];
+
         let mut cluster = Self {
             world: World::with_programs(config, programs),
             durable,
@@ -149,7 +154,7 @@ impl Cluster {
         assert!(self.world.run_until(LIMIT, done), "{:?}", self.world);
     }
 
-    /// Repeats a command until a leader accepts it, and lets it take effect.
+    /// Retries a command until a leader accepts it, and waits for it to take effect.
     fn command(
         &mut self,
         command: impl Fn(&mut hovercraft_core::Node, r2p2::Instant) -> Result<(), CommandError>,
@@ -158,7 +163,7 @@ impl Cluster {
         self.world.run_for(A_WHILE);
     }
 
-    /// Restarts nodes with a program, one after the other. A node without a disk joins again.
+    /// Restarts `nodes` in turn with a build. A node without a disk has to rejoin.
     fn install(&mut self, nodes: &[u16], program: usize) {
         for &id in nodes {
             if self.durable {
@@ -171,7 +176,7 @@ impl Cluster {
         }
     }
 
-    /// Replaces a node by its next incarnation, which has no data.
+    /// Replaces a node with its next incarnation, which has no data.
     fn rejoin(&mut self, id: u16, program: usize) {
         self.world.node_mut(id).kill();
         self.world.host_mut(id).settings_mut().program = program;
@@ -192,7 +197,7 @@ impl Cluster {
         self.status(self.world.leader().expect("a node leads"))
     }
 
-    /// Requires that version 1 stays in force, and that the leader names this reason.
+    /// Asserts that version 1 stays active, and that the leader gives `reason` for it.
     #[track_caller]
     fn assert_waits(&mut self, reason: &str) {
         self.world.run_for(A_WHILE);
@@ -209,7 +214,7 @@ impl Cluster {
         self.add();
     }
 
-    /// Requires that all running nodes reach this version with the right state.
+    /// Asserts that all running nodes reach `version` with the correct state.
     #[track_caller]
     fn assert_reaches(&mut self, version: u32) {
         let has_reached =
@@ -228,48 +233,59 @@ impl Cluster {
     }
 }
 
-/// Two builds claim version 2.
+/// Two different builds both claim to be version 2.
 pub(super) fn other_schemas(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2], V2);
-    cluster.assert_waits("n3 has a program of version 1");
+
+    cluster.assert_waits("n3 runs a build of version 1");
+
     cluster.install(&[3], V2_WITH_OTHER_EVENTS);
-    cluster.assert_waits("with other schemas");
+    cluster.assert_waits("have different schemas");
+
     cluster.install(&[3], V2);
     cluster.assert_reaches(2);
 }
 
 #[test]
 fn the_change_waits_until_all_members_have_the_same_schemas() {
-    (0..2).for_each(other_schemas);
+    for seed in 0..2 {
+        other_schemas(seed);
+    }
 }
 
-/// A follower has stated version 2, and is stopped to go back. Then the last node is upgraded.
+/// A follower has announced version 2, and is stopped in order to roll it back. Then the last node
+/// is upgraded.
 pub(super) fn silent_member(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2], V2);
     cluster.command(|node, now| node.request_transfer(now, Some(NodeId(1))));
     assert_eq!(cluster.world.leader(), Some(1));
+
     cluster.world.node_mut(2).kill();
     cluster.world.run_for(A_WHILE);
     cluster.install(&[3], V2);
-    cluster.assert_waits("n2 does not answer");
+    cluster.assert_waits("n2 is not responding");
+
     cluster.install(&[2], V1);
-    cluster.assert_waits("n2 has a program of version 1");
+    cluster.assert_waits("n2 runs a build of version 1");
 }
 
 #[test]
 fn a_member_that_was_stopped_to_go_back_can_do_so() {
-    (0..2).for_each(silent_member);
+    for seed in 0..2 {
+        silent_member(seed);
+    }
 }
 
-/// The last node with the old program has lost its state, and its incarnation is removed.
+/// The last node with the old build loses its state, and its incarnation is removed.
 pub(super) fn awaited_node(seed: u64) {
     let mut cluster = Cluster::new(seed, false);
     cluster.install(&[1, 2], V2);
+
     cluster.world.node_mut(3).kill();
     cluster.wait_until(|world| world.cluster_mut().admit(3, true).is_ok());
-    cluster.assert_waits("n3 does not answer");
+    cluster.assert_waits("n3 is not responding");
     assert_eq!(
         cluster
             .world
@@ -278,28 +294,36 @@ pub(super) fn awaited_node(seed: u64) {
             .map(|members| members.members.len()),
         Some(2)
     );
+
     cluster.rejoin(3, V2);
     cluster.assert_reaches(2);
 }
 
-/// docs/internals/protocol/upgrades.md#rolling-upgrade Without the rule: the last node with the old
-/// build restarts in memory mode. For a moment it is no member, and the version changes without it.
+/// The last node with the old build restarts in memory mode, so for a moment it isn't a member. The
+/// version must not change without it.
 #[test]
 fn the_change_waits_for_a_node_that_joins_again() {
-    (0..2).for_each(awaited_node);
+    for seed in 0..2 {
+        awaited_node(seed);
+    }
 }
 
-/// The hold outlasts restarts from snapshots, and ends with the release.
+/// A hold survives restarts from snapshots, and lasts until it's released.
 pub(super) fn hold(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.command(|node, now| node.hold_upgrade(now));
-    (1..=3).for_each(|id| assert!(cluster.world.node_mut(id).take_snapshot()));
+
+    for id in 1..=3 {
+        assert!(cluster.world.node_mut(id).take_snapshot());
+    }
     cluster.world.run_for(A_WHILE);
     cluster.install(&[1, 2, 3], V2);
-    cluster.assert_waits("an operator holds it");
+    cluster.assert_waits("held by an operator");
+
     cluster.install(&[2], V1);
     cluster.command(|node, now| node.release_upgrade(now, &[]));
-    cluster.assert_waits("waits: n2 has a program of version 1");
+    cluster.assert_waits("is waiting: n2 runs a build of version 1");
+
     cluster.install(&[2], V2);
     cluster.assert_reaches(2);
     assert!(!cluster.leader().is_upgrade_held);
@@ -307,10 +331,12 @@ pub(super) fn hold(seed: u64) {
 
 #[test]
 fn a_hold_keeps_the_version_until_it_is_released() {
-    sample(0..2, 1).for_each(hold);
+    for seed in sample(0..2, 1) {
+        hold(seed);
+    }
 }
 
-/// The member that was left out stops with the old program, and then does not start with it.
+/// The member that was left out stops if it runs the old build, and then refuses to start with it.
 pub(super) fn release_without(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     let release = |cluster: &mut Cluster| {
@@ -319,20 +345,24 @@ pub(super) fn release_without(seed: u64) {
             .cluster_mut()
             .command(|node, now| node.release_upgrade(now, &[NodeId(3)]))
     };
+
     cluster.install(&[1, 2], V2);
     assert!(
         matches!(release(&mut cluster), Err(CommandError::CannotRelease(_))),
         "n3 runs"
     );
+
     cluster.world.node_mut(3).kill();
-    cluster.assert_waits("n3 does not answer");
+    cluster.assert_waits("n3 is not responding");
     assert_eq!(release(&mut cluster), Ok(()));
     cluster.assert_reaches(2);
+
     assert_eq!(
         release(&mut cluster),
         Ok(()),
         "a repeated command is accepted"
     );
+
     cluster.install(&[3], V1);
     assert!(cluster.has_incompatibility(3));
     cluster.world.node_mut(3).start();
@@ -340,6 +370,7 @@ pub(super) fn release_without(seed: u64) {
         cluster.has_incompatibility(3),
         "the node stops before it has heard or sent anything"
     );
+
     cluster.install(&[3], V2);
     cluster.assert_reaches(2);
     assert_eq!(
@@ -350,13 +381,15 @@ pub(super) fn release_without(seed: u64) {
             .counters()
             .snapshots_installed,
         0,
-        "n3 lacked only a few entries"
+        "n3 missed only a few entries"
     );
 }
 
 #[test]
 fn an_operator_releases_the_change_without_a_member_that_is_down() {
-    (0..2).for_each(release_without);
+    for seed in 0..2 {
+        release_without(seed);
+    }
 }
 
 #[test]
@@ -364,24 +397,30 @@ fn a_release_does_not_leave_out_a_member_that_runs_the_new_program() {
     let mut cluster = Cluster::new(0, true);
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
-    cluster.assert_waits("an operator holds it");
+    cluster.assert_waits("held by an operator");
+
     let refused = cluster
         .world
         .cluster_mut()
         .command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
     assert!(
-        matches!(&refused, Err(CommandError::CannotRelease(why)) if why.contains("n3 answers")),
+        matches!(
+            &refused,
+            Err(CommandError::CannotRelease(why)) if why.contains("n3 is responding")
+        ),
         "{refused:?}"
     );
+
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     cluster.assert_reaches(2);
 }
 
-/// Version 3 lacks version 1, and starts on the data of all nodes.
+/// Version 3 doesn't support version 1, and starts on every node's existing data.
 pub(super) fn restart_without_previous(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_reaches(2);
+
     cluster.world.run_for(A_WHILE);
     let needed_snapshot = (1..=3).any(|id| cluster.status(id).needs_previous_version);
     cluster.install(&[1, 2, 3], V3);
@@ -391,17 +430,24 @@ pub(super) fn restart_without_previous(seed: u64) {
 
 #[test]
 fn the_next_program_restarts_without_the_previous_service() {
-    (0..2).for_each(restart_without_previous);
+    for seed in 0..2 {
+        restart_without_previous(seed);
+    }
 }
 
-/// Version 3 lacks version 1, and joins a leader that has the whole log, or an old snapshot.
+/// Version 3 doesn't support version 1, and joins a leader that has the whole log or an old
+/// snapshot.
 pub(super) fn join_without_previous(seed: u64) {
     let mut cluster = Cluster::new(seed, seed % 2 == 1);
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
-    (1..=3).for_each(|id| _ = cluster.world.node_mut(id).take_snapshot());
+    for id in 1..=3 {
+        _ = cluster.world.node_mut(id).take_snapshot();
+    }
+
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     cluster.assert_reaches(2);
+
     let leader = cluster.leader();
     assert_eq!(leader.first, 1);
     cluster.rejoin(leader.node as u16 % 3 + 1, V3);
@@ -410,15 +456,20 @@ pub(super) fn join_without_previous(seed: u64) {
 
 #[test]
 fn the_next_program_joins_without_the_previous_service() {
-    sample(0..4, 1).for_each(join_without_previous);
+    for seed in sample(0..4, 1) {
+        join_without_previous(seed);
+    }
 }
 
-/// The migration fails on all nodes, which keep their logs in memory.
+/// The migration fails on all nodes, whose logs are in memory.
 pub(super) fn failed_migration(seed: u64) {
     let mut cluster = Cluster::new(seed, false);
-    (1..=3).for_each(|id| cluster.world.host_mut(id).settings_mut().may_halt = true);
+    for id in 1..=3 {
+        cluster.world.host_mut(id).settings_mut().may_halt = true;
+    }
     cluster.install(&[1, 2, 3], V2_THAT_FAILS);
     assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
+
     let index = cluster.leader().version_since;
     let refused = cluster
         .world
@@ -427,19 +478,22 @@ pub(super) fn failed_migration(seed: u64) {
     assert!(
         refused
             .as_ref()
-            .is_err_and(|error| error.to_string().contains("a corrected program")),
+            .is_err_and(|error| error.to_string().contains("a fixed build")),
         "{refused:?}"
     );
+
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_reaches(2);
 }
 
 #[test]
 fn a_failed_migration_is_not_skipped_and_a_corrected_program_continues() {
-    sample(0..2, 1).for_each(failed_migration);
+    for seed in sample(0..2, 1) {
+        failed_migration(seed);
+    }
 }
 
-/// Registers with a descriptor of the greatest length.
+/// Registers with a descriptor of the maximum length.
 #[derive(Default)]
 struct Verbose(Registers);
 
@@ -474,13 +528,13 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
     for mode in [Mode::Raft, Mode::HovercraftPlusPlus] {
         let mut config = config_of(1, 3);
         read_pairs_at_once(&mut config);
-        (config.node.mode, config.node.durable) = (mode, true);
-        (
-            config.node.limits.request_max,
-            config.node.limits.window_bytes_max,
-        ) = (100, 100);
+        config.node.mode = mode;
+        config.node.durable = true;
+        config.node.limits.request_max = 100;
+        config.node.limits.window_bytes_max = 100;
         let mut world = World::new(config, Verbose::default);
         let leader = world.elect();
+
         assert_eq!(
             call_pair(&mut world, 0, simulator::registers::Request::Add(1, 1)),
             1
@@ -492,6 +546,7 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
             Ok(())
         );
         converge(&mut world);
+
         let follower = leader % 3 + 1;
         assert!(world.node_mut(follower).take_snapshot());
         world.run_for(A_WHILE);
@@ -507,7 +562,7 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
     }
 }
 
-/// The formats in force on all nodes.
+/// Returns each node's active format.
 fn formats(cluster: &mut Cluster) -> [u32; 3] {
     cluster.world.run_for(A_WHILE);
     cluster.add();
@@ -518,11 +573,15 @@ fn formats(cluster: &mut Cluster) -> [u32; 3] {
 pub(super) fn next_format(seed: u64) {
     let mut cluster = Cluster::new(seed, seed.is_multiple_of(2));
     cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
-    cluster.assert_waits("format 2 waits: n3 has a program of format 1");
+    cluster.assert_waits("format 2 is waiting: n3 runs a build of format 1");
+
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
-    cluster.assert_waits("format 2 waits: an operator holds it");
-    (1..=3).for_each(|id| _ = cluster.world.node_mut(id).take_snapshot());
+    cluster.assert_waits("format 2 is waiting: held by an operator");
+
+    for id in 1..=3 {
+        _ = cluster.world.node_mut(id).take_snapshot();
+    }
     cluster.install(&[1, 2, 3], V1);
     assert_eq!(formats(&mut cluster), [1; 3]);
 
@@ -538,6 +597,7 @@ pub(super) fn next_format(seed: u64) {
                 .needs_previous_version
         })
     });
+
     cluster.install(&[1, 2, 3], V2_OF_NEXT_RELEASE);
     cluster.assert_reaches(2);
     assert_eq!(formats(&mut cluster), [2; 3]);
@@ -545,7 +605,9 @@ pub(super) fn next_format(seed: u64) {
 
 #[test]
 fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
-    sample(0..2, 1).for_each(next_format);
+    for seed in sample(0..2, 1) {
+        next_format(seed);
+    }
 }
 
 pub(super) fn earlier_release(seed: u64) {
@@ -556,6 +618,7 @@ pub(super) fn earlier_release(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2, 3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
+
     let incompatibility = Incompatibility::UnknownFormat {
         has: Format::NEWEST,
         needed: Format::NEWEST.next(),
@@ -568,6 +631,7 @@ pub(super) fn earlier_release(seed: u64) {
             Some(&StopReason::Incompatible(incompatibility.clone()))
         );
     }
+
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
 }
@@ -583,21 +647,26 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
     cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
     cluster.world.node_mut(3).kill();
     cluster.leader();
+
     cluster.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
     assert_eq!(cluster.leader().format_in_force, 2);
+
     cluster.world.node_mut(3).restart_with(V1);
     cluster.wait_until(|world| world.host(3).stopped().is_some());
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
 }
 
-/// Founds a cluster in which n1 and n2 run the next release. Returns its first leader.
+/// Founds a cluster in which n1 and n2 run the next release, and returns its first leader.
 pub(super) fn mixed_founders(seed: u64) -> u16 {
     let mut config = config_of(seed, 3);
     config.node.durable = true;
     let program = || Program::new(|| Sum::default().into_state_machine());
     let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
-    (1..=2).for_each(|id| world.node_mut(id).restart_with(1));
+    for id in 1..=2 {
+        world.node_mut(id).restart_with(1);
+    }
+
     let leader = world.elect();
     assert_eq!(
         formats(&mut Cluster {

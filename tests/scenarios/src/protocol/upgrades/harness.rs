@@ -15,10 +15,10 @@ use simulator::registers::{Request, decode_reply};
 use simulator::world::Program;
 use simulator::{Registers, World, WorldConfig};
 
-/// The version by which each entry was executed. It must be the same on every replica.
+/// The version that executed each entry, which must be the same on every replica.
 pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
 
-/// Registers that multiply every addition by the version in force, in a program of `VERSION`.
+/// Registers that multiply every addition by the active version.
 pub(super) struct Versioned<const VERSION: u32> {
     pub(super) journal: Journal,
 }
@@ -33,7 +33,7 @@ impl<const VERSION: u32> Versioned<VERSION> {
         })
     }
 
-    fn note(&self, context: &QueryContext) {
+    fn record_version(&self, context: &QueryContext) {
         let before = self
             .journal
             .lock()
@@ -57,7 +57,7 @@ impl<const VERSION: u32> Hooks for Versioned<VERSION> {
         context: &mut Context<'_>,
         reply: &mut Reply,
     ) {
-        self.note(context);
+        self.record_version(context);
         let request = match Request::decode(request) {
             Some(Request::Add(key, amount)) => {
                 Request::Add(key, amount * u64::from(context.version())).encode()
@@ -74,13 +74,13 @@ impl<const VERSION: u32> Hooks for Versioned<VERSION> {
         context: &QueryContext,
         reply: &mut Reply,
     ) {
-        self.note(context);
+        self.record_version(context);
         registers.query(request, context, reply);
     }
 }
 
-/// The model: a few registers, and the version in force. All registers are in one history, so the
-/// check requires that they switch at the same time.
+/// A model of a few registers and the active version. They share one history, so the check requires
+/// all registers to switch at the same time.
 enum Upgraded {}
 
 const KEYS: usize = 3;
@@ -89,7 +89,7 @@ const KEYS: usize = 3;
 enum Op {
     Get(usize),
     Add(usize, u64),
-    /// Switches to the new version, once, at some point during the upgrade.
+    /// Switches to the new version, at some point during the upgrade.
     Switch,
 }
 
@@ -124,13 +124,13 @@ impl Model for Upgraded {
     }
 }
 
-/// A cluster with its clients, and the history that they recorded.
+/// A cluster, its clients, and the history that they have recorded.
 pub(super) struct Upgrade {
     pub(super) world: World,
     pub(super) journal: Journal,
-    /// Version of the program with which the cluster has begun.
+    /// The version that the cluster started with.
     first: u32,
-    /// Service version of the program on each host.
+    /// The version of each host's build.
     programs: BTreeMap<u16, u32>,
     history: History<Op, u64>,
     waiting: BTreeMap<(usize, Ticket), history::Ticket>,
@@ -141,12 +141,12 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// Starts a cluster of durable nodes, all with the old program.
+    /// Starts a cluster of durable nodes with the old build.
     pub(super) fn new(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         Self::beginning_with(1, seed, nodes, change)
     }
 
-    /// Starts a cluster of durable nodes, all with the program of this version.
+    /// Starts a cluster of durable nodes with the build for `version`.
     pub(super) fn beginning_with(
         version: u32,
         seed: u64,
@@ -156,11 +156,12 @@ impl Upgrade {
         println!("seed {seed}, {nodes} nodes");
         let mut config = config_of(seed, nodes);
         config.node.durable = true;
-        // Clients never pause, so the latency decides how many operations a test costs.
+        // Clients never pause, so the latency determines how many operations a test runs.
         config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
         config.client.timeout = 1000 * SECOND;
         change(&mut config);
+
         let clients = config.clients;
         let journal = Journal::default();
         let mut programs = vec![
@@ -168,6 +169,7 @@ impl Upgrade {
             Versioned::<2>::program(&journal),
         ];
         programs.retain(|program| program.versions().version() >= version);
+
         let mut history = History::new();
         let switch = history.call(1000, Instant::ZERO, Op::Switch);
         Self {
@@ -184,7 +186,7 @@ impl Upgrade {
         }
     }
 
-    /// Installs another program on a host and restarts the node.
+    /// Restarts a node with the build for `version`.
     pub(super) fn install(&mut self, id: u16, version: u32) {
         self.programs.insert(id, version);
         self.world
@@ -192,7 +194,7 @@ impl Upgrade {
             .restart_with((version - self.first) as usize);
     }
 
-    /// Runs for the given time. Every client always has an operation in flight.
+    /// Runs for `time`, keeping one operation in flight on every client.
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.world.now() + time;
         self.run_until(time, |upgrade| upgrade.world.now() >= end);
@@ -207,11 +209,13 @@ impl Upgrade {
                 "the condition did not hold within {limit:?}: {:?}",
                 self.world
             );
+
             for client in 0..self.clients {
                 if !self.waiting.keys().any(|(other, _)| *other == client) {
                     self.submit(client);
                 }
             }
+
             let next = self.world.now() + MS;
             while self.world.step(next.min(end)) && !self.world.clients().has_completions() {}
             self.collect_replies();
@@ -229,6 +233,7 @@ impl Upgrade {
                 Request::Add(key as u64, self.number),
             )
         };
+
         let called = self.history.call(client as u64, self.world.now(), op);
         let ticket = self
             .world
@@ -237,7 +242,7 @@ impl Upgrade {
         self.waiting.insert((client, ticket), called);
     }
 
-    /// Collects replies, and checks that the version in force is allowed.
+    /// Collects replies, and checks that no node has switched too early.
     #[track_caller]
     fn collect_replies(&mut self) {
         for client in 0..self.clients {
@@ -245,7 +250,7 @@ impl Upgrade {
                 let called = self
                     .waiting
                     .remove(&(client, completion.ticket))
-                    .expect("each operation ends once");
+                    .expect("each operation completes once");
                 let Outcome::Ok(reply) = completion.outcome else {
                     panic!("{completion:?}")
                 };
@@ -256,17 +261,18 @@ impl Upgrade {
                 );
             }
         }
+
         if self.has_switched {
             return;
         }
+
         let running = self.world.running();
         for node in running
             .iter()
             .filter_map(|id| self.world.node(*id))
             .filter(|node| node.service_version() == 2)
         {
-            // A node that has switched knows a membership in which every member supports the new
-            // version.
+            // Once a node has switched, every member that it knows of must support the new version.
             let members = node
                 .membership()
                 .members
@@ -275,16 +281,17 @@ impl Upgrade {
             let old: Vec<u16> = members.filter(|id| self.programs[id] < 2).collect();
             assert!(
                 old.is_empty(),
-                "version 2 is in force, but nodes {old:?} have the old program"
+                "version 2 is active, but nodes {old:?} have the old build"
             );
         }
+
         if running.iter().any(|id| self.executes_by(*id) == 2) {
             self.has_switched = true;
             self.history.ret(self.switch, self.world.now(), 0);
         }
     }
 
-    /// Version by which a node executed its last entry.
+    /// Returns the version that executed a node's last entry.
     fn executes_by(&self, id: u16) -> u32 {
         let applied = self.world.applier(id).expect("the node runs").applied();
         self.journal
@@ -295,7 +302,7 @@ impl Upgrade {
             .map_or(0, |(_, version)| *version)
     }
 
-    /// Runs until every node executes by the new version.
+    /// Runs until every node executes the new version.
     #[track_caller]
     pub(super) fn wait_until_switched(&mut self) {
         self.run_until(20 * SECOND, |upgrade| {
@@ -304,8 +311,8 @@ impl Upgrade {
         });
     }
 
-    /// Stops the load and checks the whole run: the version changed once, all replicas are equal,
-    /// and the history is linearizable.
+    /// Stops the load, and checks that the version changed once, all replicas agree, and the
+    /// history is linearizable.
     #[track_caller]
     pub(super) fn finish(mut self) {
         let end = self.world.now() + 20 * SECOND;
@@ -313,6 +320,7 @@ impl Upgrade {
             assert!(self.world.step(end), "not answered: {:?}", self.waiting);
             self.collect_replies();
         }
+
         let together = self.world.run_until(20 * SECOND, |world| {
             let ids = world.running();
             let view = |id: &u16| {
@@ -324,8 +332,10 @@ impl Upgrade {
         });
         assert!(together, "{:?}", self.world);
         assert_eq!(self.world.nodes().stopped(), [0_u16; 0]);
+
         let versions: Vec<u32> = self.journal.lock().unwrap().values().copied().collect();
         assert!(versions.is_sorted(), "the version changes only once");
+
         if !self.has_switched {
             self.history.not_executed(self.switch);
         }

@@ -1,7 +1,8 @@
-//! Rolling upgrades (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Rolling upgrades.
 //!
-//! The nodes get a new program one by one. Its service answers some requests differently. The group
-//! must switch to the new behaviour at one log entry, when every member supports it.
+//! Nodes get a new build one by one, whose service answers some requests differently. The group
+//! must switch to the new behaviour at a single log entry, once every member supports it. See
+//! docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 mod activation;
 mod harness;
@@ -41,7 +42,7 @@ fn short_log(config: &mut WorldConfig) {
     limits.snapshots.retry_after = 50 * MS;
 }
 
-/// Installs the new program on every node in turn, while messages are lost and nodes crash.
+/// Installs the new build on each node in turn, while messages are lost and nodes crash.
 fn roll(seed: u64) {
     let nodes = if seed.is_multiple_of(3) { 5 } else { 3 };
     let mut upgrade = Upgrade::new(seed, nodes, |config| {
@@ -51,12 +52,14 @@ fn roll(seed: u64) {
         }
     });
     upgrade.run_for(A_WHILE);
+
     let first = seed as u16 % nodes;
     for step in 0..nodes {
         let id = (first + step) % nodes + 1;
         upgrade.install(id, 2);
         upgrade.run_for(A_WHILE);
-        // A node crashes between two of its outputs, and restarts with the program it had.
+
+        // A node crashes between two of its outputs, and restarts with the same build.
         let victim = (id + seed as u16) % nodes + 1;
         upgrade
             .world
@@ -67,9 +70,11 @@ fn roll(seed: u64) {
         if upgrade.world.node(victim).is_none() {
             upgrade.world.node_mut(victim).start();
         }
+
         assert!(step + 1 == nodes || !upgrade.has_switched);
         upgrade.run_for(A_WHILE);
     }
+
     upgrade.wait_until_switched();
     upgrade.run_for(A_WHILE);
     upgrade.finish();
@@ -78,7 +83,9 @@ fn roll(seed: u64) {
 #[test]
 #[ignore = "second tier"]
 fn a_rolling_upgrade_switches_at_one_entry_when_all_members_can() {
-    (0..30).for_each(roll);
+    for seed in 0..30 {
+        roll(seed);
+    }
 }
 
 #[test]
@@ -112,11 +119,11 @@ fn upgraded(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Upgrade {
     upgrade
 }
 
-/// A node with the old program must stop when it finds the new version, in its journal or in its
-/// snapshot.
+/// The old build must stop when it finds the new version in its WAL or snapshot.
 fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     let mut upgrade = upgraded(seed, change);
     upgrade.run_for(5 * A_WHILE);
+
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
     upgrade.run_until(5 * SECOND, |upgrade| {
@@ -128,7 +135,8 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
             hovercraft_core::service::Incompatibility::TooOld { has: 1, needed: 2 }
         ))
     );
-    // The new program can continue with the same data.
+
+    // The new build can still use the same data.
     upgrade.install(old, 2);
     upgrade.run_for(A_WHILE);
     upgrade.finish();
@@ -136,19 +144,24 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
 
 #[test]
 fn an_old_program_stops_at_an_entry_of_a_newer_version() {
-    sample(0..5, 1).for_each(|seed| an_old_program_stops(seed, |_| {}));
+    for seed in sample(0..5, 1) {
+        an_old_program_stops(seed, |_| {});
+    }
 }
 
 #[test]
 fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
-    sample(0..5, 1).for_each(|seed| an_old_program_stops(seed, short_log));
+    for seed in sample(0..5, 1) {
+        an_old_program_stops(seed, short_log);
+    }
 }
 
-/// All nodes restart from snapshots taken after the switch. No log contains the entry that switched
-/// the version.
+/// All nodes restart from snapshots taken after the switch, so no log contains the entry that
+/// switched the version.
 fn restart_from_snapshots(seed: u64) {
     let mut upgrade = upgraded(seed, short_log);
     upgrade.run_for(5 * A_WHILE);
+
     let change = *upgrade
         .journal
         .lock()
@@ -157,6 +170,7 @@ fn restart_from_snapshots(seed: u64) {
         .find(|(_, version)| **version == 2)
         .expect("the version has changed")
         .0;
+
     for id in 1..=3 {
         let first = upgrade
             .world
@@ -167,11 +181,12 @@ fn restart_from_snapshots(seed: u64) {
             .first();
         assert!(
             first > change,
-            "the log of n{id} begins at {first} and still has the entry {change} that switched \
+            "the log of n{id} starts at {first} and still has the entry {change} that switched \
              the version"
         );
         upgrade.world.node_mut(id).kill();
     }
+
     for id in 1..=3 {
         upgrade.world.node_mut(id).start();
         assert_eq!(
@@ -184,10 +199,12 @@ fn restart_from_snapshots(seed: u64) {
         );
     }
     upgrade.run_for(A_WHILE);
-    // A node far behind gets the version with the snapshot that it receives.
+
+    // A node that is far behind learns the version from the snapshot that it receives.
     let behind = upgrade.world.elect() % 3 + 1;
     upgrade.world.network_mut().isolate(behind, &[]);
     upgrade.run_for(5 * A_WHILE);
+
     upgrade.world.network_mut().heal();
     upgrade.run_until(5 * SECOND, |upgrade| {
         upgrade
@@ -203,6 +220,7 @@ fn restart_from_snapshots(seed: u64) {
             .service_version(),
         2
     );
+
     let proposed = |id| {
         upgrade
             .world
@@ -219,7 +237,9 @@ fn restart_from_snapshots(seed: u64) {
 
 #[test]
 fn a_snapshot_contains_the_version_in_force() {
-    sample(0..5, 1).for_each(restart_from_snapshots);
+    for seed in sample(0..5, 1) {
+        restart_from_snapshots(seed);
+    }
 }
 
 #[test]
@@ -227,17 +247,17 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
     for seed in sample(0..5, 1) {
         let mut upgrade = Upgrade::new(seed, 3, |_| {});
         upgrade.run_for(A_WHILE);
+
         upgrade.world.node_mut(3).kill();
         for id in 1..=2 {
             upgrade.install(id, 2);
             upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some());
             upgrade.run_for(A_WHILE);
         }
+
         upgrade.run_for(2 * SECOND);
-        assert!(
-            !upgrade.has_switched,
-            "n3 may come back with the old program"
-        );
+        assert!(!upgrade.has_switched, "n3 may come back with the old build");
+
         upgrade.run_until(5 * SECOND, |upgrade| {
             _ = upgrade.world.cluster_mut().remove(3);
             upgrade.world.nodes().members_settled()
@@ -253,18 +273,19 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
     }
 }
 
-/// A switch that was not committed has no effect.
+/// A switch that never commits has no effect.
 ///
-/// 1. Two nodes run the new program. One of them leads, but its Appends no longer arrive.
-/// 2. The third node gets the new program. The leader appends the entry that switches the version.
-///    No other node receives it.
-/// 3. Another node becomes leader and orders other entries in that place.
-/// 4. The old version must stay in force until a later leader switches.
+/// 1. Two nodes run the new build. One of them leads, but its Appends stop arriving.
+/// 2. The third node gets the new build. The leader appends the entry that switches the version,
+///    but no other node receives it.
+/// 3. Another node becomes the leader, and overwrites that entry.
+/// 4. The old version must stay active until a later leader switches.
 #[test]
 fn an_uncommitted_switch_has_no_effect() {
     for seed in sample(0..10, 1) {
         let mut upgrade = Upgrade::new(seed, 3, |_| {});
         upgrade.run_for(A_WHILE);
+
         let leader = upgrade.world.leader().expect("there is a leader");
         let last = leader % 3 + 1;
         let other = 6 - leader - last;
@@ -272,17 +293,20 @@ fn an_uncommitted_switch_has_no_effect() {
         upgrade.run_for(A_WHILE);
         upgrade.install(leader, 2);
         upgrade.run_for(A_WHILE);
+
         upgrade.run_until(5 * SECOND, |upgrade| {
-            upgrade.world.leader().is_some_and(|id| id != last) || {
+            let has_upgraded_leader = upgrade.world.leader().is_some_and(|id| id != last);
+            if !has_upgraded_leader {
                 _ = upgrade.world.cluster_mut().request_transfer(Some(leader));
-                false
             }
+            has_upgraded_leader
         });
         let leader = upgrade
             .world
             .leader()
             .expect("the loop above waits for a leader");
-        // The other nodes still hear this leader, but receive none of the entries that it orders.
+
+        // The other nodes still hear this leader, but receive none of its entries.
         let rule = move |flight: &simulator::Flight<'_>| {
             flight.from == Party::Node(leader) && matches!(flight.what, "append" | "bodies")
         };
@@ -295,6 +319,7 @@ fn an_uncommitted_switch_has_no_effect() {
                 .is_some_and(|node| node.service_version() == 2)
         });
         assert!(!upgrade.has_switched);
+
         upgrade.world.network_mut().isolate(leader, &[]);
         upgrade.run_until(5 * SECOND, |upgrade| {
             upgrade.world.leader().is_some_and(|id| id != leader)
@@ -302,10 +327,11 @@ fn an_uncommitted_switch_has_no_effect() {
         upgrade.run_for(500 * MS);
         assert!(
             !upgrade.has_switched,
-            "the other nodes do not know the version of the old leader's program"
+            "the other nodes do not know the version of the old leader's build"
         );
         let by = |id: u16| upgrade.world.node(id).map(Node::service_version);
         assert_eq!((by(leader), by(last)), (Some(2), Some(1)));
+
         upgrade.world.network_mut().heal();
         upgrade.wait_until_switched();
         let replaced = upgrade
@@ -324,7 +350,7 @@ fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
-/// Counts warnings about peers with another message version.
+/// Counts warnings about peers with a different message version.
 struct Warnings(Arc<AtomicU64>);
 
 impl tracing::Subscriber for Warnings {
@@ -340,9 +366,11 @@ impl tracing::Subscriber for Warnings {
         struct Text<'a>(&'a AtomicU64);
         impl tracing::field::Visit for Text<'_> {
             fn record_debug(&mut self, field: &tracing::field::Field, value: &dyn std::fmt::Debug) {
-                let is_it = field.name() == "message"
-                    && format!("{value:?}").contains("unsupported message format");
-                self.0.fetch_add(u64::from(is_it), Ordering::Relaxed);
+                if field.name() == "message"
+                    && format!("{value:?}").contains("unsupported message format")
+                {
+                    self.0.fetch_add(1, Ordering::Relaxed);
+                }
             }
         }
         event.record(&mut Text(&self.0));
@@ -354,16 +382,18 @@ impl tracing::Subscriber for Warnings {
     fn exit(&self, _: &tracing::span::Id) {}
 }
 
-/// Nodes with different versions of the internal messages cannot work together. The operator must
-/// see one warning for each peer, and a counter.
+/// Nodes with different versions of the internal messages can't work together. The operator must
+/// see one warning per peer, and a counter.
 #[test]
 fn a_peer_with_another_message_version_is_reported_once() {
     let membership = Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))));
     let config = NodeConfig::new(member(1), membership);
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
+
     let warnings = Arc::new(AtomicU64::new(0));
-    let protector = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
-    let mut said = Vec::new();
+    let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
+
+    let mut totals = Vec::new();
     for (from, version) in [(2, 98), (2, 98), (3, 98), (2, 98), (3, 99), (9, 98)] {
         let envelope = Envelope::new(GroupId(0), member(from), 1, 1);
         let mut body = Message::CommitNotice(CommitNotice { commit: 0 }).emit(&envelope);
@@ -380,11 +410,12 @@ fn a_peer_with_another_message_version_is_reported_once() {
             node.handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
         })
         .expect("the message fits one packet");
-        said.push(warnings.load(Ordering::Relaxed));
+        totals.push(warnings.load(Ordering::Relaxed));
     }
-    drop(protector);
+
+    drop(guard);
     assert_eq!(
-        said,
+        totals,
         [1, 1, 2, 2, 3, 3],
         "n9 is not a member, so it causes no warning"
     );
