@@ -1,6 +1,6 @@
-//! The load: client threads in a network namespace of their own. They get, set, compare-and-swap,
-//! delete and increment a few keys, and record what they observe. Every round has its own keys, so
-//! its history can be checked as soon as the round is over.
+//! The load: client threads that operate on a few keys and record what they observe.
+//!
+//! Every round uses its own keys, so its history can be checked as soon as it's over.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use simulator::streams::stream;
 use super::namespaces::Namespaces;
 use super::setup::{Host, Setup};
 
-/// Maximum rate over all clients in a round. Bounds memory and the time for the check.
+/// Limits the total rate, and with it the memory and time needed to check a round.
 const OPERATIONS_PER_SECOND_MAX: f64 = 20_000.0;
-/// Time after which one half of the clients gives up. The others give up early.
+/// Timeout of the even-numbered clients. The others time out early.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
-/// Average number of turns after which a client is replaced, together with its operations in
-/// flight.
+/// Average number of turns before a client is replaced, abandoning its operations in flight.
 const CRASH_ONCE_IN: u32 = 4_000;
 
-/// Starts the clients. They wait for the first round.
+/// Starts the clients, which then wait for the first round.
 pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
     let seed = setup.seed;
     let options = options.clone();
     let options = move |number: u64| {
         let explain = |error| io::Error::other(format!("cannot enter its namespace: {error}"));
         Namespaces::move_thread(Host::Clients).map_err(explain)?;
+
         // Client 0 sends the final reads, which must not time out early.
         let short_timeout =
             Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
@@ -43,9 +43,12 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
             ..options.clone()
         })
     };
-    let may_submit = |it: Progress| {
-        it.all as f64 <= (it.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX
+
+    let may_submit = |progress: Progress| {
+        let allowed = (progress.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
+        progress.all as f64 <= allowed
     };
+
     Clients::start(Plan {
         clock,
         clients: setup.clients,
@@ -71,8 +74,8 @@ pub fn load(setup: &Setup, round: u64) -> Arc<dyn CheckedLoad> {
         },
         registers: 8,
         operations_per_key: 400,
-        // So even a slow run has keys whose operations are all answered. Only those can be read
-        // again at the end.
+        // Only keys whose operations were all answered can be reread at the end. These ensure that
+        // even a slow run has some.
         short_lived_keys: 8,
         long_value_percent: 2,
     }))

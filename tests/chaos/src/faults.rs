@@ -1,4 +1,4 @@
-//! Injects the faults of the schedule, and ends them when their time is over.
+//! Injects the scheduled faults, and undoes them when they expire.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -16,7 +16,6 @@ use super::setup::Host;
 use super::supervisor::Supervisor;
 use super::testbed::Testbed;
 
-/// Datagrams to drop.
 #[derive(Clone, Copy, Debug)]
 struct Losses {
     direction: Direction,
@@ -24,7 +23,6 @@ struct Losses {
     percent: u8,
 }
 
-/// Action that ends a fault.
 enum Undo {
     Links(u64),
     Continue(Host),
@@ -32,11 +30,15 @@ enum Undo {
     RemoveDelay(Host),
 }
 
-/// The faults that are in effect.
+struct ActiveFault {
+    until: Instant,
+    undo: Undo,
+}
+
 #[derive(Default)]
 pub(super) struct Faults {
     links: Links,
-    undo: Vec<(Instant, Undo)>,
+    active: Vec<ActiveFault>,
 }
 
 impl Faults {
@@ -68,17 +70,12 @@ impl Faults {
             } => match testbed.resolve(target) {
                 Some(id) => {
                     let others = others(testbed, id, between);
-                    self.cut(
-                        testbed,
-                        Host::Node(id),
-                        &others,
-                        Losses {
-                            direction,
-                            cast,
-                            percent,
-                        },
-                        span,
-                    )?
+                    let losses = Losses {
+                        direction,
+                        cast,
+                        percent,
+                    };
+                    self.cut(testbed, Host::Node(id), &others, losses, span)?
                 }
                 None => Some(FaultResult::Skipped),
             },
@@ -97,57 +94,73 @@ impl Faults {
                 self.inject_role_fault(testbed, role, role_fault)?
             }
         };
-        // The window starts only now, after the fault: a process that is killed while its disk is
-        // busy takes seconds to end.
+
+        // Start the window after the fault, because killing a process can take seconds if its disk
+        // is busy.
         if let Some(span) = timed.fault.leader_change_window() {
-            testbed.report.leaders.expect(testbed.clock.now() + span);
+            testbed
+                .report
+                .leaders
+                .expect_change(testbed.clock.now() + span);
         }
-        // Operator commands are counted when they end.
+
+        // Operator commands are counted when they finish.
         if let Some(result) = result {
             testbed.report.fault(timed.kind, result);
             if result == FaultResult::Skipped {
-                testbed.note(&format!("skipped: {}", timed.fault));
+                testbed.log(&format!("skipped: {}", timed.fault));
             }
         }
         Ok(())
     }
 
+    fn is_delayed(&self, host: Host) -> bool {
+        self.active
+            .iter()
+            .any(|fault| matches!(fault.undo, Undo::RemoveDelay(other) if other == host))
+    }
+
+    fn undo_after(&mut self, testbed: &Testbed, span: Duration, undo: Undo) {
+        let until = testbed.clock.now() + span;
+        self.active.push(ActiveFault { until, undo });
+    }
+
     fn move_node(&self, testbed: &mut Testbed, target: Target) -> io::Result<Option<FaultResult>> {
-        // A delay belongs to the port of the bridge, which a move replaces.
-        let is_delayed = |id: u16| {
-            self.undo
-                .iter()
-                .any(|(_, undo)| matches!(undo, Undo::RemoveDelay(host) if *host == Host::Node(id)))
-        };
-        let Some(id) = testbed.resolve(target).filter(|id| !is_delayed(*id)) else {
+        let Some(id) = testbed.resolve(target) else {
             return Ok(Some(FaultResult::Skipped));
         };
-        // The host has no interface for a moment, and a node rightly refuses to start without one.
-        if testbed
-            .group
-            .process(Host::Node(id))
-            .is_some_and(|process| process.is_running() && !process.has_started)
-        {
+        // A delay is attached to the bridge port, which a move replaces.
+        if self.is_delayed(Host::Node(id)) {
             return Ok(Some(FaultResult::Skipped));
         }
-        testbed.report.leaders.expect(testbed.clock.now());
+        // The host briefly has no interface, and a node rightly refuses to start without one.
+        let is_starting = testbed
+            .group
+            .process(Host::Node(id))
+            .is_some_and(|process| process.is_running() && !process.has_started);
+        if is_starting {
+            return Ok(Some(FaultResult::Skipped));
+        }
+
+        testbed.report.leaders.expect_change(testbed.clock.now());
         let ip = testbed.namespaces.move_host(Host::Node(id))?;
-        testbed.note(&format!("n{id} has moved to {ip}"));
-        testbed
-            .options
-            .nodes
-            .iter_mut()
-            .filter(|(node, _)| node.0 == id)
-            .for_each(|(_, at)| at.set_ip(ip));
+        testbed.log(&format!("n{id} moved to {ip}"));
+        for (node, address) in &mut testbed.options.nodes {
+            if node.0 == id {
+                address.set_ip(ip);
+            }
+        }
         Ok(Some(FaultResult::Done))
     }
 
     fn pause(&mut self, testbed: &mut Testbed, host: Host, span: Duration) -> Option<FaultResult> {
-        testbed.note(&format!("SIGSTOP {} for {span:?}", host.name()));
+        testbed.log(&format!("SIGSTOP {} for {span:?}", host.name()));
         let stopped = testbed.group.process(host)?.signal(libc::SIGSTOP);
-        self.undo
-            .push((testbed.clock.now() + span, Undo::Continue(host)));
-        stopped.then_some(FaultResult::Done)
+        self.undo_after(testbed, span, Undo::Continue(host));
+        if !stopped {
+            return None;
+        }
+        Some(FaultResult::Done)
     }
 
     fn inject_role_fault(
@@ -158,7 +171,7 @@ impl Faults {
     ) -> io::Result<Option<FaultResult>> {
         let done = match role_fault {
             RoleFault::Kill { down } => {
-                testbed.note(&format!("kill -9 {}, down for {down:?}", role.name()));
+                testbed.log(&format!("kill -9 {}, down for {down:?}", role.name()));
                 kill_process(testbed, role, down);
                 Some(FaultResult::Done)
             }
@@ -176,18 +189,15 @@ impl Faults {
                 span,
             } => {
                 let mut others: Vec<Host> = testbed.plan.setup.ids().map(Host::Node).collect();
-                others.extend((role == Host::Gateway).then_some(Host::Clients));
-                self.cut(
-                    testbed,
-                    role,
-                    &others,
-                    Losses {
-                        direction,
-                        cast,
-                        percent,
-                    },
-                    span,
-                )?
+                if role == Host::Gateway {
+                    others.push(Host::Clients);
+                }
+                let losses = Losses {
+                    direction,
+                    cast,
+                    percent,
+                };
+                self.cut(testbed, role, &others, losses, span)?
             }
         };
         Ok(done.or(Some(FaultResult::Skipped)))
@@ -200,10 +210,11 @@ impl Faults {
         forks: bool,
         span: Duration,
     ) -> io::Result<Option<FaultResult>> {
-        testbed.note(&format!(
-            "{count} processes use the processor for {span:?}{}",
-            if forks { ", starting others" } else { "" }
+        testbed.log(&format!(
+            "{count} processes hog the CPU for {span:?}{}",
+            if forks { " by forking" } else { "" }
         ));
+
         let script = if forks {
             "while :; do /bin/true; done"
         } else {
@@ -211,15 +222,14 @@ impl Faults {
         };
         let hog = || Process::spawn(Command::new("sh").args(["-c", script]).stdin(Stdio::null()));
         let hogs = (0..count).map(|_| hog()).collect::<io::Result<_>>()?;
-        self.undo
-            .push((testbed.clock.now() + span, Undo::Hogs(hogs)));
+        self.undo_after(testbed, span, Undo::Hogs(hogs));
         Ok(Some(FaultResult::Done))
     }
 
     fn cut(
         &mut self,
         testbed: &mut Testbed,
-        one: Host,
+        host: Host,
         others: &[Host],
         losses: Losses,
         span: Duration,
@@ -234,31 +244,32 @@ impl Faults {
             if direction != Direction::Out {
                 rules.push(Rule {
                     from: other,
-                    to: one,
+                    to: host,
                     cast,
                     percent,
                 });
             }
             if direction != Direction::In {
                 rules.push(Rule {
-                    from: one,
+                    from: host,
                     to: other,
                     cast,
                     percent,
                 });
             }
         }
-        let names: Vec<_> = others.iter().map(|host| host.name()).collect();
-        let one = one.name();
-        let names = names.join(", ");
-        testbed.note(&format!(
-            "drop {percent} % of {cast:?} datagrams between {one} and {names} (direction: \
-             {direction:?}) for {span:?}"
+
+        let names: Vec<_> = others.iter().map(|other| other.name()).collect();
+        testbed.log(&format!(
+            "drop {percent} % of {cast:?} datagrams between {} and {} (direction: {direction:?}) \
+             for {span:?}",
+            host.name(),
+            names.join(", ")
         ));
+
         let rule = self.links.add(rules);
         testbed.namespaces.filter(&self.links)?;
-        self.undo
-            .push((testbed.clock.now() + span, Undo::Links(rule)));
+        self.undo_after(testbed, span, Undo::Links(rule));
         Ok(Some(FaultResult::Done))
     }
 
@@ -269,48 +280,40 @@ impl Faults {
         delay: Duration,
         span: Duration,
     ) -> io::Result<Option<FaultResult>> {
-        let Some(id) = testbed
-            .resolve(target)
-            .filter(|_| testbed.namespaces.delays != Delays::None)
-        else {
+        let Some(id) = testbed.resolve(target) else {
             return Ok(Some(FaultResult::Skipped));
         };
         let host = Host::Node(id);
-        let is_slow = self
-            .undo
-            .iter()
-            .any(|(_, undo)| matches!(undo, Undo::RemoveDelay(other) if *other == host));
-        if is_slow {
+        if testbed.namespaces.delays == Delays::None || self.is_delayed(host) {
             return Ok(Some(FaultResult::Skipped));
         }
-        testbed.note(&format!(
+
+        testbed.log(&format!(
             "delay datagrams of n{id} by up to {delay:?} for {span:?}"
         ));
         testbed.namespaces.add_delay(host, delay)?;
-        self.undo
-            .push((testbed.clock.now() + span, Undo::RemoveDelay(host)));
+        self.undo_after(testbed, span, Undo::RemoveDelay(host));
         Ok(Some(FaultResult::Done))
     }
 
     pub(super) fn heal(&mut self, testbed: &mut Testbed) -> io::Result<()> {
-        testbed.note("heal all faults");
+        testbed.log("heal all faults");
         self.undo_due(testbed, Instant::FAR_FUTURE)?;
         testbed.group.clear_start_delays(testbed.clock.now());
         Ok(())
     }
 
-    pub(super) fn undo_due(&mut self, testbed: &mut Testbed, until: Instant) -> io::Result<()> {
-        while let Some(at) = self.undo.iter().position(|(at, _)| *at <= until) {
-            match self.undo.swap_remove(at).1 {
+    pub(super) fn undo_due(&mut self, testbed: &mut Testbed, now: Instant) -> io::Result<()> {
+        while let Some(index) = self.active.iter().position(|fault| fault.until <= now) {
+            match self.active.swap_remove(index).undo {
                 Undo::Links(rule) => {
                     self.links.remove(rule);
                     testbed.namespaces.filter(&self.links)?;
                 }
                 Undo::Continue(host) => {
-                    _ = testbed
-                        .group
-                        .process(host)
-                        .map(|process| process.signal(libc::SIGCONT))
+                    if let Some(process) = testbed.group.process(host) {
+                        process.signal(libc::SIGCONT);
+                    }
                 }
                 Undo::Hogs(hogs) => drop(hogs),
                 Undo::RemoveDelay(host) => testbed.namespaces.remove_delay(host)?,
@@ -320,9 +323,8 @@ impl Faults {
     }
 }
 
-/// Whether this node may lose all its state.
 fn may_lose_state(testbed: &mut Testbed, supervisor: &Supervisor, id: u16) -> bool {
-    // A node that is lost already has no state left to lose.
+    // A lost node has no state left to lose.
     testbed.group.node(id).lost.is_some()
         || supervisor.view(testbed).is_some_and(View::may_lose_one)
 }
@@ -342,12 +344,13 @@ fn kill(
         }
         testbed.mark_as_lost(id);
     }
-    testbed.note(&format!("kill -9 n{id}, down for {down:?}"));
+
+    testbed.log(&format!("kill -9 n{id}, down for {down:?}"));
     kill_process(testbed, Host::Node(id), down);
     Ok(Some(FaultResult::Done))
 }
 
-/// Kills a process, which is started again after `down`.
+/// Kills a process and schedules its restart after `down`.
 fn kill_process(testbed: &mut Testbed, host: Host, down: Duration) {
     let not_before = testbed.clock.now() + down;
     if let Some(process) = testbed.group.process(host) {
@@ -360,7 +363,8 @@ fn kill_all(testbed: &mut Testbed, down: Duration) -> Option<FaultResult> {
     if !testbed.is_durable() {
         return Some(FaultResult::Skipped);
     }
-    testbed.note(&format!("kill -9 all nodes, down for {down:?}"));
+
+    testbed.log(&format!("kill -9 all nodes, down for {down:?}"));
     for id in testbed.group.running() {
         kill_process(testbed, Host::Node(id), down);
     }
@@ -379,14 +383,18 @@ fn restart(testbed: &mut Testbed, supervisor: &Supervisor, target: Target) -> Op
         }
         testbed.mark_as_lost(id);
     }
+
     restart_process(testbed, Host::Node(id))
 }
 
 fn restart_process(testbed: &mut Testbed, host: Host) -> Option<FaultResult> {
-    testbed.note(&format!("restart {}", host.name()));
+    testbed.log(&format!("restart {}", host.name()));
     let process = testbed.group.process(host)?;
     process.stopping = true;
-    process.signal(libc::SIGTERM).then_some(FaultResult::Done)
+    if !process.signal(libc::SIGTERM) {
+        return None;
+    }
+    Some(FaultResult::Done)
 }
 
 fn wipe(
@@ -395,15 +403,16 @@ fn wipe(
     target: Target,
     down: Duration,
 ) -> io::Result<Option<FaultResult>> {
-    // In memory mode this would be the same as `kill`.
-    let Some(id) = testbed.resolve(target).filter(|_| testbed.is_durable()) else {
+    let Some(id) = testbed.resolve(target) else {
         return Ok(Some(FaultResult::Skipped));
     };
-    if !may_lose_state(testbed, supervisor, id) {
+    // In memory mode, a wipe would be the same as a kill.
+    if !testbed.is_durable() || !may_lose_state(testbed, supervisor, id) {
         return Ok(Some(FaultResult::Skipped));
     }
+
     testbed.mark_as_lost(id);
-    testbed.note(&format!(
+    testbed.log(&format!(
         "kill -9 n{id} and remove its data, down for {down:?}"
     ));
     kill_process(testbed, Host::Node(id), down);
@@ -411,8 +420,8 @@ fn wipe(
     Ok(Some(FaultResult::Done))
 }
 
-/// Hosts on the other side when datagrams to or from a node are lost. The gateway counts as a
-/// client and the aggregator as a node.
+/// Returns the hosts on the other side of a cut. The gateway counts as a client, and the aggregator
+/// as a node.
 fn others(testbed: &Testbed, id: u16, between: Between) -> Vec<Host> {
     let is_client = |host: &Host| matches!(host, Host::Clients | Host::Gateway);
     let mut others = testbed.plan.setup.hosts();

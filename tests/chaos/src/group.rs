@@ -1,5 +1,4 @@
-//! The processes of a cluster. Starts, kills, stops and pauses them, and restarts those that ended
-//! unexpectedly.
+//! Starts and tracks the cluster's processes.
 
 use std::fs;
 use std::io;
@@ -12,29 +11,29 @@ use r2p2::Instant;
 use super::process::Process;
 use super::setup::{Host, Setup};
 
-/// A node with its process and the state that it should have.
+/// A node's process and desired state.
 #[derive(Debug)]
 pub struct Node {
     /// Node id.
     pub id: u16,
-    /// Its process.
+    /// The node's process.
     pub process: Process,
-    /// Whether the node should run. If it does not, it is started.
+    /// Whether the node should be running.
     pub wanted: bool,
-    /// Latest incarnation that was seen as a voter; 0 if there was none.
+    /// Latest incarnation seen as a voter, or 0 if none was.
     pub incarnation: u32,
-    /// Incarnation whose state was lost. `None` once a later incarnation is a voter.
+    /// The incarnation that lost its state, until a later one becomes a voter.
     pub lost: Option<u32>,
-    /// Whether the node's removal was requested. It may then end by itself.
+    /// Whether the node's removal was requested, which allows it to exit.
     pub leaving: bool,
-    /// Whether the node was removed, and has not become a voter again.
+    /// Whether the node was removed and hasn't become a voter since.
     pub was_removed: bool,
 }
 
-/// A process that ended without being killed.
+/// A process that exited without being killed.
 #[derive(Debug)]
-pub struct Ended {
-    /// Host of the process.
+pub struct Exited {
+    /// Where it ran.
     pub host: Host,
     /// Exit status.
     pub status: ExitStatus,
@@ -47,7 +46,7 @@ pub struct Ended {
 pub struct Group {
     /// The nodes, ordered by id.
     pub nodes: Vec<Node>,
-    /// Aggregator and gateway. They have no durable state, so any fault is allowed.
+    /// The aggregator and gateway. They have no durable state, so any fault is allowed.
     pub roles: Vec<Process>,
     program: PathBuf,
     directory: PathBuf,
@@ -55,10 +54,10 @@ pub struct Group {
 }
 
 impl Group {
-    /// Writes the configuration. No process runs yet.
+    /// Writes the configuration files, without starting any process.
     ///
     /// # Errors
-    /// If the configuration cannot be written.
+    /// Fails if a file can't be written.
     pub fn new(
         setup: &Setup,
         config: &ClusterConfig,
@@ -66,12 +65,13 @@ impl Group {
         directory: &Path,
     ) -> io::Result<Self> {
         for host in setup.hosts() {
-            let own = ClusterConfig {
+            let host_config = ClusterConfig {
                 datapath: setup.datapath(host).to_owned(),
                 ..config.clone()
             };
-            fs::write(config_of(host, directory), setup.with_names(&own))?;
+            fs::write(config_of(host, directory), setup.with_names(&host_config))?;
         }
+
         let node = |id| Node {
             id,
             process: Process::new(Host::Node(id), directory),
@@ -94,15 +94,15 @@ impl Group {
         })
     }
 
-    /// Node with this id.
+    /// Returns the node with this id.
     ///
     /// # Panics
-    /// If there is no such node.
+    /// Panics if there is no such node.
     pub fn node(&mut self, id: u16) -> &mut Node {
         &mut self.nodes[usize::from(id) - 1]
     }
 
-    /// Process on this host, if there is one.
+    /// Returns the process on `host`, if any.
     pub fn process(&mut self, host: Host) -> Option<&mut Process> {
         self.processes().find(|process| process.host == host)
     }
@@ -114,7 +114,7 @@ impl Group {
             .chain(&mut self.roles)
     }
 
-    /// Ids of the nodes whose processes run, including paused ones.
+    /// Returns the ids of the running nodes, including paused ones.
     pub fn running(&self) -> Vec<u16> {
         self.nodes
             .iter()
@@ -123,31 +123,31 @@ impl Group {
             .collect()
     }
 
-    /// Path of the configuration file of clients and operators.
+    /// Returns the path of the configuration file for clients and operators.
     pub fn config(&self) -> &Path {
         &self.config
     }
 
-    /// Ends the waiting time of all processes that are to be started later.
+    /// Lets all processes that are waiting to restart do so immediately.
     pub fn clear_start_delays(&mut self, now: Instant) {
         for process in self.processes() {
             process.not_before = process.not_before.min(now);
         }
     }
 
-    /// Starts every process that should run, does not, and has waited long enough.
+    /// Starts the processes that should be running, once their delay has passed.
     ///
     /// # Errors
-    /// If a process cannot be started.
+    /// Fails if a process can't be started.
     pub fn start_wanted(&mut self, now: Instant) -> io::Result<Vec<Host>> {
         let mut started = Vec::new();
         let is_due = |process: &Process| !process.is_running() && process.not_before <= now;
-        for node in self
-            .nodes
-            .iter_mut()
-            .filter(|node| node.wanted && is_due(&node.process))
-        {
-            // Only a node that the group has removed needs an option to return.
+
+        for node in &mut self.nodes {
+            if !node.wanted || !is_due(&node.process) {
+                continue;
+            }
+            // Only a removed node needs a flag to rejoin.
             let options: &[&str] = if node.was_removed { &["--join"] } else { &[] };
             node.process.start(
                 &self.program,
@@ -156,6 +156,7 @@ impl Group {
             )?;
             started.push(node.process.host);
         }
+
         for role in self.roles.iter_mut().filter(|role| is_due(role)) {
             role.start(&self.program, &config_of(role.host, &self.directory), &[])?;
             started.push(role.host);
@@ -163,10 +164,10 @@ impl Group {
         Ok(started)
     }
 
-    /// Removes the data of a durable node, which must not be running.
+    /// Deletes the data of a durable node, which must not be running.
     ///
     /// # Errors
-    /// If the data cannot be removed.
+    /// Fails if the directory can't be removed.
     pub fn wipe(&mut self, id: u16) -> io::Result<()> {
         match fs::remove_dir_all(self.directory.join("data").join(format!("node-{id}"))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -174,22 +175,22 @@ impl Group {
         }
     }
 
-    /// Processes that have ended without being killed.
-    pub fn ended(&mut self) -> Vec<Ended> {
-        let ended = |it: &mut Process| {
-            Some(Ended {
-                host: it.host,
-                status: it.ended()?,
-                log_tail: it.log_tail(),
+    /// Returns the processes that exited on their own since the last call.
+    pub fn exited(&mut self) -> Vec<Exited> {
+        let exited = |process: &mut Process| {
+            Some(Exited {
+                host: process.host,
+                status: process.poll_exit()?,
+                log_tail: process.log_tail(),
             })
         };
-        self.processes().filter_map(ended).collect()
+        self.processes().filter_map(exited).collect()
     }
 
-    /// New log lines of all processes, each with its host.
+    /// Returns the log lines that each process wrote since the last call.
     ///
     /// # Errors
-    /// If a log cannot be read.
+    /// Fails if a log can't be read.
     pub fn new_lines(&mut self) -> io::Result<Vec<(Host, String)>> {
         let mut lines = Vec::new();
         for process in self.processes() {
@@ -200,7 +201,6 @@ impl Group {
     }
 }
 
-/// Path of the configuration file of the process on `host`.
 fn config_of(host: Host, directory: &Path) -> PathBuf {
     directory.join(format!("{}.toml", host.name()))
 }

@@ -1,19 +1,18 @@
-//! Limits for faults, so that they do not exceed what the cluster is specified to survive.
+//! Keeps the faults within what the cluster is specified to survive.
 //!
-//! A node that has lost its state is *lost* until a new incarnation of it is a voter. It loses its
-//! state if it is killed in memory mode, or if its data is removed. At any time, fewer than half of
-//! the voters may be lost; otherwise the cluster may lose acknowledged writes. Nodes that are down
-//! with their data intact, paused or partitioned do not endanger any data. They only delay
-//! operations.
+//! A node loses its state if it's killed in memory mode or its data is removed, and then counts as
+//! *lost* until a new incarnation becomes a voter. Fewer than half of the voters may be lost at a
+//! time, or acknowledged writes could disappear. Nodes that are paused, partitioned, or down with
+//! their data intact only delay operations.
 
-/// Current state of the cluster, as far as the limits depend on it.
+/// The cluster state that the limits depend on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
-    /// Number of voters. During a membership change: of the smaller of the two sets.
+    /// Number of voters; during a membership change, in the smaller set.
     pub voters: usize,
     /// Number of requested removals, which may take effect at any moment.
     pub leaving: usize,
-    /// Number of nodes that are lost.
+    /// Number of lost nodes.
     pub lost: usize,
 }
 
@@ -24,8 +23,7 @@ impl View {
         2 * (self.lost + 1) < voters
     }
 
-    /// Whether a member may be removed, so that the remaining voters still have a majority with
-    /// intact state.
+    /// Whether enough voters with intact state would remain after removing a member.
     pub fn may_remove_one(self) -> bool {
         let voters = self.voters.saturating_sub(self.leaving + 1);
         voters >= 3 && 2 * self.lost < voters

@@ -1,12 +1,11 @@
-//! Records which node led in which term, and whether a fault explains each change.
+//! Tracks the leader of each term, and whether a fault explains each change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Time after a fault in which it may still cause a change: an election, and a second one if the
-/// first fails.
+/// How long a fault can still cause a change: one election, plus a retry.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
 /// All leaders of a run.
@@ -14,22 +13,25 @@ const AFTERMATH: Duration = Duration::from_secs(2);
 pub struct Leaders {
     /// Terms and their leaders.
     led: BTreeSet<(u64, u16)>,
-    /// Changes until this time are explained by a fault.
+    /// A fault explains any change before this time.
     expected_until: Instant,
     unexplained: u64,
 }
 
 impl Leaders {
     /// Records a fault that may change the leader and lasts until `until`.
-    pub fn expect(&mut self, until: Instant) {
+    pub fn expect_change(&mut self, until: Instant) {
         self.expected_until = self.expected_until.max(until + AFTERMATH);
     }
 
-    /// Records a leader. Returns whether this is a change that no fault explains.
-    pub fn lead(&mut self, now: Instant, term: u64, id: u16) -> bool {
+    /// Records a leader, and returns whether that's an unexplained change.
+    pub fn record(&mut self, now: Instant, term: u64, id: u16) -> bool {
         let is_first = self.led.is_empty();
-        let unexplained = self.led.insert((term, id)) && !is_first && now > self.expected_until;
-        self.unexplained += u64::from(unexplained);
+        let is_new = self.led.insert((term, id));
+        let unexplained = is_new && !is_first && now > self.expected_until;
+        if unexplained {
+            self.unexplained += 1;
+        }
         unexplained
     }
 
@@ -43,7 +45,7 @@ impl Leaders {
         self.unexplained
     }
 
-    /// A term with two leaders, which would violate the protocol.
+    /// Returns a term that had two leaders, which violates Raft.
     pub fn disputed(&self) -> Option<u64> {
         let terms: Vec<u64> = self.led.iter().map(|(term, _)| *term).collect();
         terms
@@ -65,19 +67,22 @@ mod tests {
     fn changes_long_after_the_last_fault_are_unexplained() {
         let mut leaders = Leaders::default();
         assert!(
-            !leaders.lead(at(50), 1, 1),
+            !leaders.record(at(50), 1, 1),
             "the first leader is not a change"
         );
-        leaders.expect(at(60));
-        leaders.expect(at(55));
-        assert!(!leaders.lead(at(61), 2, 3));
-        assert!(leaders.lead(at(70), 3, 1));
-        assert!(!leaders.lead(at(71), 3, 1), "this leader is already known");
+        leaders.expect_change(at(60));
+        leaders.expect_change(at(55));
+        assert!(!leaders.record(at(61), 2, 3));
+        assert!(leaders.record(at(70), 3, 1));
+        assert!(
+            !leaders.record(at(71), 3, 1),
+            "this leader is already known"
+        );
         assert_eq!(
             (leaders.changes(), leaders.unexplained(), leaders.disputed()),
             (2, 1, None)
         );
-        leaders.lead(at(72), 2, 2);
+        leaders.record(at(72), 2, 2);
         assert_eq!(leaders.disputed(), Some(2));
     }
 }

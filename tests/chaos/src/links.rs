@@ -1,9 +1,9 @@
 //! Datagram loss between hosts, as nftables rules.
 //!
-//! The rules are on the bridge, because the firewall of a host does not see the datagrams that
-//! bypass its kernel. Every rule drops datagrams on their way *to* a host, selected by their
-//! sender. So both directions of a link are independent, and so are multicast and unicast. The
-//! third byte of an address is ignored, so a rule follows a host that moves.
+//! The rules apply at the bridge, because a host's firewall doesn't see datagrams that bypass its
+//! kernel. Each rule drops datagrams from one sender on their way to one host, so the two
+//! directions of a link are independent, as are multicast and unicast. Rules ignore the third byte
+//! of an address, so they follow a host that moves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,11 +26,11 @@ pub enum Cast {
 pub struct Rule {
     /// Sender.
     pub from: Host,
-    /// Receiver, at whose port of the bridge the datagrams are dropped.
+    /// Receiver, at whose bridge port the datagrams are dropped.
     pub to: Host,
-    /// Datagrams that are affected.
+    /// Which datagrams the rule matches.
     pub cast: Cast,
-    /// Share of these datagrams that is dropped, in percent.
+    /// Percentage of matching datagrams to drop.
     pub percent: u8,
 }
 
@@ -58,20 +58,20 @@ impl Links {
         self.rules.remove(&id);
     }
 
-    /// The complete nftables script for the bridge, which replaces the previous rules. Counters of
-    /// dropped datagrams are kept.
+    /// Returns an nftables script that replaces the bridge's rules but keeps its drop counters.
     pub fn script(&self, network: Network) -> String {
         let mut script = "add table bridge chaos\nadd counter bridge chaos multicast\nadd counter \
                           bridge chaos unicast\nadd chain bridge chaos links { type filter hook \
                           forward priority 0; }\nflush chain bridge chaos links\n"
             .to_owned();
+
         for rule in self.rules.values().flatten() {
             let casts: &[Cast] = match &rule.cast {
                 Cast::Any => &[Cast::Multicast, Cast::Unicast],
                 one => std::slice::from_ref(one),
             };
             for cast in casts {
-                let (is, counter) = if *cast == Cast::Multicast {
+                let (negation, counter) = if *cast == Cast::Multicast {
                     ("", "multicast")
                 } else {
                     (" !=", "unicast")
@@ -79,7 +79,7 @@ impl Links {
                 _ = write!(
                     script,
                     "add rule bridge chaos links oifname \"{}\" ip saddr & 255.255.0.255 == {} ip \
-                     daddr{is} 224.0.0.0/4",
+                     daddr{negation} 224.0.0.0/4",
                     network.port(rule.to),
                     address(rule.from)
                 );
@@ -93,11 +93,18 @@ impl Links {
     }
 }
 
-/// Number of multicast and unicast datagrams that nftables dropped, parsed from the output of
-/// `nft list counters`.
-pub fn dropped(listing: &str) -> (u64, u64) {
-    let mut multicast = 0;
-    let mut unicast = 0;
+/// Numbers of datagrams dropped at the bridge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Dropped {
+    /// Multicast datagrams.
+    pub multicast: u64,
+    /// Unicast datagrams.
+    pub unicast: u64,
+}
+
+/// Parses the output of `nft list counters`.
+pub fn dropped(listing: &str) -> Dropped {
+    let mut dropped = Dropped::default();
     let mut words = listing.split_whitespace();
     let mut name = "";
     while let Some(word) = words.next() {
@@ -106,14 +113,14 @@ pub fn dropped(listing: &str) -> (u64, u64) {
             "packets" => {
                 let count = words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
                 match name {
-                    "multicast" => multicast += count,
-                    _ => unicast += count,
+                    "multicast" => dropped.multicast += count,
+                    _ => dropped.unicast += count,
                 }
             }
             _ => {}
         }
     }
-    (multicast, unicast)
+    dropped
 }
 
 #[cfg(test)]
@@ -164,7 +171,11 @@ mod tests {
     fn drop_counters_are_parsed() {
         let listing = "table bridge chaos {\n\tcounter multicast {\n\t\tpackets 12 bytes \
                        3400\n\t}\n\tcounter unicast {\n\t\tpackets 5 bytes 340\n\t}\n}\n";
-        assert_eq!(dropped(listing), (12, 5));
-        assert_eq!(dropped(""), (0, 0));
+        let expected = Dropped {
+            multicast: 12,
+            unicast: 5,
+        };
+        assert_eq!(dropped(listing), expected);
+        assert_eq!(dropped(""), Dropped::default());
     }
 }

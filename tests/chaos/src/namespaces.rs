@@ -1,7 +1,6 @@
-//! Network namespaces: one that encloses the whole run, and in it one per host, connected by a
-//! bridge.
+//! One network namespace per host, connected by a bridge, inside an outer namespace for the run.
 //!
-//! All network faults are injected at the ports of the bridge, so they affect every datapath alike.
+//! Network faults are injected at the bridge ports, so they affect every datapath alike.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::links::{self, Links};
+use super::links::{self, Dropped, Links};
 use super::setup::{Host, INTERFACE, Network, OPERATOR, address};
 
 /// Required tools, with the Debian packages that provide them.
@@ -24,20 +23,21 @@ const TOOLS: [(&str, &str); 4] = [
     ("nsenter", "util-linux"),
 ];
 
-/// File with the present addresses of the names `HOST.test`. It replaces /etc/hosts.
+/// Maps each `HOST.test` name to its current address. Mounted over /etc/hosts.
 pub const HOSTS: &str = "/run/hosts";
 
-/// Short script that succeeds only if the namespaces permit all that a run needs.
+/// Succeeds only if the namespaces permit everything that a run needs.
 const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link add trial0 type \
                      bridge && ip netns add trial && ip link add trial1 type veth peer name \
                      trial2 netns trial && ip netns exec trial nft add table ip trial && nft 'add \
                      table bridge trial; add chain bridge trial links { type filter hook forward \
                      priority 0; }'";
 
-/// Returns the command prefix that runs a program in new namespaces with all necessary permissions.
+/// Returns a command prefix that runs its argument in new namespaces with the necessary
+/// permissions.
 ///
 /// # Errors
-/// A description in one line if that is not possible.
+/// Returns a one-line explanation if a tool is missing or namespaces aren't permitted.
 pub fn namespace_command() -> Result<Vec<OsString>, String> {
     for (tool, package) in TOOLS {
         let found = std::env::var_os("PATH").is_some_and(|path| {
@@ -47,7 +47,8 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
             return Err(format!("'{tool}' is missing (package {package})"));
         }
     }
-    let mut why = String::new();
+
+    let mut reason = String::new();
     for as_root in [true, false] {
         let mut words: Vec<OsString> = vec!["unshare".into()];
         if !as_root {
@@ -71,23 +72,22 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
         match trial.output() {
             Ok(output) if output.status.success() => return Ok(words),
             Ok(output) => {
-                why = String::from_utf8_lossy(&output.stderr)
+                reason = String::from_utf8_lossy(&output.stderr)
                     .trim()
                     .replace('\n', "; ")
             }
-            Err(error) => why = error.to_string(),
+            Err(error) => reason = error.to_string(),
         }
     }
     Err(format!(
-        "the system does not permit network namespaces: {why}"
+        "the system does not permit network namespaces: {reason}"
     ))
 }
 
-/// Checks that this process may use the `xdp` datapath, by attaching to an interface in a new
-/// namespace.
+/// Checks that the `xdp` datapath is usable, by attaching to an interface in a new namespace.
 ///
 /// # Errors
-/// What is missing.
+/// Fails if the interface can't be created or attached to.
 #[cfg(target_os = "linux")]
 pub fn check_xdp() -> io::Result<()> {
     let trial = || {
@@ -108,7 +108,7 @@ pub fn check_xdp() -> io::Result<()> {
 /// Reports that this system has no `xdp` datapath.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 #[cfg(not(target_os = "linux"))]
 pub fn check_xdp() -> io::Result<()> {
     Err(hovercraft_platform::needs_linux("the xdp datapath"))
@@ -119,7 +119,7 @@ pub fn check_xdp() -> io::Result<()> {
 pub enum Delays {
     /// `netem`: any delay, with jitter.
     Netem,
-    /// `tbf`: a slow link. Datagrams queue up to the wanted delay.
+    /// `tbf`: a slow link, where datagrams queue for up to the requested delay.
     Slow,
     /// No mechanism is available.
     None,
@@ -136,13 +136,12 @@ impl Delays {
     }
 }
 
-/// Network namespaces of the hosts. Works only inside the enclosing namespace.
+/// The hosts' network namespaces. Only works inside the outer namespace.
 #[derive(Debug)]
 pub struct Namespaces {
-    /// Mechanism for delays that this kernel provides.
+    /// The delay mechanism that this kernel supports.
     pub delays: Delays,
     network: Network,
-    /// Present address of each host.
     addresses: BTreeMap<Host, Ipv4Addr>,
 }
 
@@ -150,39 +149,43 @@ impl Namespaces {
     /// Creates the bridge and a namespace for each host.
     ///
     /// # Errors
-    /// If a command fails.
+    /// Fails if a command fails.
     pub fn new(hosts: &[Host], network: Network) -> io::Result<Self> {
         sh("mount -t tmpfs tmpfs /run && mkdir -p /run/netns && ip link set lo up")?;
-        // The operator's clients find the interface by its name.
+        // The operator's clients look up the interface by name.
         sh(&format!(
             "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/16 \
              dev {INTERFACE} && ip link set {INTERFACE} up"
         ))?;
+
         let addresses = hosts.iter().map(|host| (*host, address(*host))).collect();
         let mut namespaces = Self {
             delays: Delays::None,
             network,
             addresses,
         };
-        // A bridge takes the lowest hardware address of its ports unless it has one of its own.
+        // Without its own MAC address, a bridge adopts the lowest one among its ports.
         sh(&format!(
             "ip link set {INTERFACE} address 02:00:00:00:00:01 && touch {HOSTS} && mount --bind \
              {HOSTS} /etc/hosts"
         ))?;
         namespaces.write_names()?;
+
         for host in hosts {
             add_namespace(&host.name())?;
-            if (network, *host) == (Network::Nat, Host::Clients) {
-                // Behind a symmetric NAT, replies to requests through a gateway cannot arrive.
-                namespaces.add_nat(if hosts.contains(&Host::Gateway) {
+            if network == Network::Nat && *host == Host::Clients {
+                // Replies to requests sent through a gateway can't traverse a symmetric NAT.
+                let flags = if hosts.contains(&Host::Gateway) {
                     ""
                 } else {
                     "fully-random"
-                })?;
+                };
+                namespaces.add_nat(flags)?;
             } else {
                 namespaces.plug(&host.name(), address(*host))?;
             }
         }
+
         for delays in [Delays::Netem, Delays::Slow] {
             namespaces.delays = delays;
             if namespaces
@@ -190,7 +193,7 @@ impl Namespaces {
                 .is_ok()
             {
                 namespaces.remove_delay(hosts[0])?;
-                // The frames of this trial must not count as delayed.
+                // Reset the counter, so that frames from this trial don't count as delayed.
                 sh(&format!("ip link del {}", detour(hosts[0])))?;
                 return Ok(namespaces);
             }
@@ -199,8 +202,7 @@ impl Namespaces {
         Ok(namespaces)
     }
 
-    /// Connects a namespace to the bridge. It also gets the IPv6 address fd77::N, where N is the
-    /// last byte of `at`.
+    /// Connects a namespace to the bridge as `at` and as fd77::N, where N is the last byte of `at`.
     fn plug(&self, name: &str, at: Ipv4Addr) -> io::Result<()> {
         let number = at.octets()[3];
         sh(&match self.network {
@@ -214,6 +216,7 @@ impl Namespaces {
             ),
             _ => format!("ip link add v-{name} type veth peer name {INTERFACE} netns {name}"),
         })?;
+
         let flood = if self.network == Network::NoMulticast {
             "off"
         } else {
@@ -227,7 +230,7 @@ impl Namespaces {
         ))
     }
 
-    /// Puts the clients behind a router that has their address.
+    /// Puts the clients behind a NAT router, which takes over their address.
     fn add_nat(&self, flags: &str) -> io::Result<()> {
         add_namespace("nat")?;
         self.plug("nat", address(Host::Clients))?;
@@ -243,29 +246,29 @@ impl Namespaces {
         ))
     }
 
-    /// Deletes the interface of a host, and creates one with another address. Returns that address.
+    /// Recreates a host's interface with a new address, and returns that address.
     ///
     /// # Errors
-    /// If a command fails.
+    /// Fails if a command fails.
     pub fn move_host(&mut self, host: Host) -> io::Result<Ipv4Addr> {
         let name = host.name();
         let [a, b, moves, d] = self.addresses[&host].octets();
         let at = Ipv4Addr::new(a, b, moves.wrapping_add(1), d);
-        sh(&format!(
-            "ip link del {}-{name}",
-            if self.network == Network::Vxlan {
-                "u"
-            } else {
-                "v"
-            }
-        ))?;
+
+        let prefix = if self.network == Network::Vxlan {
+            "u"
+        } else {
+            "v"
+        };
+        sh(&format!("ip link del {prefix}-{name}"))?;
+
         self.plug(&name, at)?;
         self.addresses.insert(host, at);
         self.write_names()?;
         Ok(at)
     }
 
-    /// Overwrites the file with as many bytes, so that no reader finds it empty.
+    /// Overwrites [`HOSTS`] in place at a fixed size, so that no reader finds it empty.
     fn write_names(&self) -> io::Result<()> {
         let lines = self
             .addresses
@@ -277,7 +280,7 @@ impl Namespaces {
             .write_all(lines.collect::<String>().as_bytes())
     }
 
-    /// Returns the command prefix that runs a program on this host.
+    /// Returns a command prefix that runs its argument on `host`.
     pub fn enter(host: Host) -> Vec<OsString> {
         vec![
             "nsenter".into(),
@@ -286,41 +289,39 @@ impl Namespaces {
         ]
     }
 
-    /// Moves the calling thread to this host. Sockets that it opens from now on belong there.
+    /// Moves the calling thread, and any sockets that it opens later, to `host`.
     ///
     /// # Errors
-    /// If the namespace cannot be entered.
+    /// Fails if the namespace can't be entered.
     pub fn move_thread(host: Host) -> io::Result<()> {
         hovercraft_platform::network::enter_namespace(Some(&File::open(path(host))?))
     }
 
-    /// Makes the bridge drop what `links` describes, in place of the previous rules.
+    /// Replaces the bridge's drop rules with `links`.
     ///
     /// # Errors
-    /// The error output of nftables.
+    /// Returns the error output of `nft` if it fails.
     pub fn filter(&self, links: &Links) -> io::Result<()> {
-        finish(
-            Command::new("nft").args(["-f", "-"]),
-            links.script(self.network).as_bytes(),
-        )
-        .map(drop)
+        let script = links.script(self.network);
+        run_with_input(Command::new("nft").args(["-f", "-"]), script.as_bytes())?;
+        Ok(())
     }
 
-    /// Number of datagrams that the bridge has dropped: multicast, unicast.
+    /// Returns how many datagrams the bridge has dropped.
     ///
     /// # Errors
-    /// If the command fails.
-    pub fn dropped(&self) -> io::Result<(u64, u64)> {
+    /// Fails if `nft` fails.
+    pub fn dropped(&self) -> io::Result<Dropped> {
         Ok(links::dropped(&output("nft list counters")?))
     }
 
-    /// Delays what this host sends by up to `delay`.
+    /// Delays the frames that `host` sends by up to `delay`.
     ///
     /// # Errors
-    /// If a command fails.
+    /// Fails if the kernel has no delay mechanism, or a command fails.
     pub fn add_delay(&self, host: Host, delay: Duration) -> io::Result<()> {
         let us = delay.as_micros().max(1000);
-        let how = match self.delays {
+        let qdisc_options = match self.delays {
             // A quarter of the delay is jitter.
             Delays::Netem => format!("netem delay {}us {}us limit 10000", us * 3 / 4, us / 4),
             Delays::Slow => format!("tbf rate 8mbit burst 16kb latency {us}us"),
@@ -337,16 +338,16 @@ impl Namespaces {
         let detour = detour(host);
         sh(&format!(
             "(ip link show {detour} 2>/dev/null || ip link add {detour} up type ifb) && tc qdisc \
-             replace dev {detour} root {how} && tc qdisc add dev {port} ingress && tc filter add \
-             dev {port} ingress protocol all u32 match u32 0 0 action mirred egress redirect dev \
-             {detour} || {{ tc qdisc del dev {port} ingress 2>/dev/null; false; }}"
+             replace dev {detour} root {qdisc_options} && tc qdisc add dev {port} ingress && tc \
+             filter add dev {port} ingress protocol all u32 match u32 0 0 action mirred egress \
+             redirect dev {detour} || {{ tc qdisc del dev {port} ingress 2>/dev/null; false; }}"
         ))
     }
 
-    /// Removes the delay of this host.
+    /// Undoes [`Self::add_delay`].
     ///
     /// # Errors
-    /// If the command fails.
+    /// Fails if `tc` fails.
     pub fn remove_delay(&self, host: Host) -> io::Result<()> {
         sh(&format!(
             "tc qdisc del dev {} ingress",
@@ -354,10 +355,10 @@ impl Namespaces {
         ))
     }
 
-    /// Number of frames that have passed through a delay.
+    /// Returns how many frames were delayed.
     ///
     /// # Errors
-    /// If the command fails.
+    /// Fails if `ip` fails.
     pub fn delayed(&self) -> io::Result<u64> {
         let detours: Vec<Value> =
             serde_json::from_str(&output("ip -json -stats link show type ifb")?)?;
@@ -368,7 +369,7 @@ impl Namespaces {
     }
 }
 
-/// Name of the ifb device that delays the frames of a host.
+/// Names the ifb device that delays a host's frames.
 fn detour(host: Host) -> String {
     format!("d-{}", host.name())
 }
@@ -386,7 +387,7 @@ fn add_namespace(name: &str) -> io::Result<()> {
 /// Runs a shell script.
 ///
 /// # Errors
-/// The script and its error output.
+/// Returns the script and its error output if it fails.
 pub fn sh(script: &str) -> io::Result<()> {
     output(script).map(drop)
 }
@@ -394,13 +395,13 @@ pub fn sh(script: &str) -> io::Result<()> {
 /// Runs a shell script, and returns its standard output.
 ///
 /// # Errors
-/// The script and its error output.
+/// Returns the script and its error output if it fails.
 pub fn output(script: &str) -> io::Result<String> {
-    finish(Command::new("sh").args(["-c", script]), b"")
+    run_with_input(Command::new("sh").args(["-c", script]), b"")
         .map_err(|error| io::Error::other(format!("{script}: {error}")))
 }
 
-fn finish(command: &mut Command, input: &[u8]) -> io::Result<String> {
+fn run_with_input(command: &mut Command, input: &[u8]) -> io::Result<String> {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -411,11 +412,11 @@ fn finish(command: &mut Command, input: &[u8]) -> io::Result<String> {
         .take()
         .expect("the stream is piped")
         .write_all(input)?;
+
     let output = child.wait_with_output()?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(io::Error::other(
-            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        )),
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(stderr.trim().to_owned()));
     }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

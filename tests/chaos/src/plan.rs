@@ -1,4 +1,4 @@
-//! What a run does, and where.
+//! Parameters of a run.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,20 +6,20 @@ use std::time::Duration;
 use super::schedule::Kind;
 use super::setup::Setup;
 
-/// Parameters of a run.
+/// What to run, and where.
 #[derive(Debug)]
 pub struct Plan {
     /// The cluster and its load.
     pub setup: Setup,
-    /// Time after which no new round begins.
+    /// No new round starts after this time.
     pub length: Duration,
-    /// Time during which a round injects faults.
+    /// How long each round injects faults.
     pub round: Duration,
     /// Kinds of faults to inject.
     pub kinds: Vec<Kind>,
-    /// Whether every round has all of these kinds.
+    /// Whether every round uses all of `kinds`.
     pub always: bool,
-    /// Path of the `hovercraft` program.
+    /// Path of the `hovercraft` binary.
     pub program: PathBuf,
     /// Directory for all files of the run.
     pub directory: PathBuf,

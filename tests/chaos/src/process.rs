@@ -11,35 +11,35 @@ use r2p2::Instant;
 use super::namespaces::Namespaces;
 use super::setup::Host;
 
-/// Number of log lines to show for a process that has ended.
+/// How many log lines to show when a process exits.
 const LOG_TAIL_LINES: usize = 8;
 
 /// A process that can be started repeatedly.
 #[derive(Debug)]
 pub struct Process {
-    /// Host on which it runs.
+    /// Where it runs.
     pub host: Host,
     role: Role,
-    /// The last process that was started, which may have ended.
+    /// The most recently started process, which may have exited.
     current: Option<processes::Process>,
     /// Earliest time of the next start.
     pub not_before: Instant,
-    /// Whether SIGSTOP has paused it.
+    /// Whether it's paused by SIGSTOP.
     pub paused: bool,
-    /// Whether SIGTERM was sent to restart it.
+    /// Whether it was sent SIGTERM for a restart.
     pub stopping: bool,
-    /// Whether the log has said that the present node has started.
+    /// Whether the current process has logged that the node started.
     pub has_started: bool,
     directory: PathBuf,
-    /// Number of log bytes that were read.
+    /// Offset of the first unread byte in the log.
     log_read: u64,
 }
 
 impl Process {
-    /// Describes a process that does not run yet. Its log file is in `directory`.
+    /// Prepares a process that logs to `directory`, without starting it.
     ///
     /// # Panics
-    /// If the host is that of the clients.
+    /// Panics if `host` is [`Host::Clients`].
     pub fn new(host: Host, directory: &Path) -> Self {
         let role = match host {
             Host::Node(id) => Role::Node(id),
@@ -47,58 +47,62 @@ impl Process {
             Host::Gateway => Role::Gateway,
             Host::Clients => panic!("the clients are threads"),
         };
-        let not_before = Instant::ZERO;
-        let directory = directory.to_owned();
+
         Self {
             host,
             role,
             current: None,
-            not_before,
+            not_before: Instant::ZERO,
             paused: false,
             stopping: false,
             has_started: false,
-            directory,
+            directory: directory.to_owned(),
             log_read: 0,
         }
     }
 
-    /// Whether it runs, including while paused.
+    /// Whether the process is alive, even if paused.
     pub fn is_running(&self) -> bool {
         self.current.as_ref().is_some_and(processes::Process::alive)
     }
 
-    /// Id of the last process that was started, unless it was killed.
+    /// PID of the most recently started process, unless it was killed.
     pub fn pid(&self) -> Option<u32> {
         self.current.as_ref().map(processes::Process::pid)
     }
 
-    /// Starts the process in the cluster of `config`, with further `options`.
+    /// Starts the process with `config` and additional command-line `options`.
     ///
     /// # Errors
-    /// If the process cannot be started.
+    /// Fails if the log can't be opened or the process can't be spawned.
     pub fn start(&mut self, program: &Path, config: &Path, options: &[&str]) -> io::Result<()> {
         let mut command = processes::wrapped(&Namespaces::enter(self.host), program);
         command.args(self.role.arguments(config)).args(options);
-        // Without a log the process would run, and the checks of its log would pass on nothing.
+
+        // Fail here if the log isn't writable; otherwise the log checks would pass vacuously.
         File::options()
             .create(true)
             .append(true)
             .open(self.role.log(&self.directory))?;
+
         self.current = Some(processes::Process::launch(
             self.role,
             &mut command,
             &self.directory,
         )?);
-        (self.paused, self.stopping, self.has_started) = (false, false, false);
+        self.paused = false;
+        self.stopping = false;
+        self.has_started = false;
         Ok(())
     }
 
-    /// Kills the process with SIGKILL, and returns when it has ended.
+    /// Sends SIGKILL, and waits for the process to exit.
     pub fn kill(&mut self) {
-        (self.paused, self.current) = (false, None);
+        self.paused = false;
+        self.current = None;
     }
 
-    /// Sends a signal. Returns false if the process does not run.
+    /// Sends a signal. Returns `false` if the process isn't running.
     pub fn signal(&mut self, number: libc::c_int) -> bool {
         match number {
             libc::SIGSTOP => self.paused = true,
@@ -110,15 +114,14 @@ impl Process {
             .is_some_and(|process| process.signal(number))
     }
 
-    /// Exit status, if the process has ended since the last call without being killed.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.current
-            .as_mut()?
-            .just_ended()
-            .inspect(|_| self.paused = false)
+    /// Returns the exit status if the process exited on its own since the last call.
+    pub fn poll_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.current.as_mut()?.just_ended()?;
+        self.paused = false;
+        Some(status)
     }
 
-    /// Last log lines of the current process.
+    /// Returns the last log lines of the current process.
     pub fn log_tail(&self) -> String {
         let tail = self
             .current
@@ -129,10 +132,10 @@ impl Process {
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    /// Complete log lines since the last call.
+    /// Returns the complete log lines written since the last call.
     ///
     /// # Errors
-    /// If the log cannot be read.
+    /// Fails if the log can't be read.
     pub fn new_lines(&mut self) -> io::Result<Vec<String>> {
         let Ok(mut file) = File::open(self.role.log(&self.directory)) else {
             return Ok(Vec::new());
@@ -140,13 +143,14 @@ impl Process {
         file.seek(io::SeekFrom::Start(self.log_read))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        // An incomplete last line is left for the next call.
-        let whole = bytes
+
+        // Leave an incomplete last line for the next call.
+        let complete_len = bytes
             .iter()
             .rposition(|byte| *byte == b'\n')
             .map_or(0, |last| last + 1);
-        self.log_read += whole as u64;
-        Ok(String::from_utf8_lossy(&bytes[..whole])
+        self.log_read += complete_len as u64;
+        Ok(String::from_utf8_lossy(&bytes[..complete_len])
             .lines()
             .map(str::to_owned)
             .collect())

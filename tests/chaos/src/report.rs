@@ -8,16 +8,17 @@ use hovercraft_kv::checked::Findings;
 use serde_json::{Value, json};
 
 use super::leaders::Leaders;
+use super::links::Dropped;
 use super::rings::Rings;
 use super::schedule::Kind;
 use super::setup::Setup;
 
-/// Maximum number of violations to print. The first ones are the most useful.
+/// How many violations to print. The first ones are the most useful.
 pub const SHOWN_MAX: usize = 20;
-/// Number of losses and partitions of which at least one must drop a datagram. A single one may
-/// rightly match nothing, such as a loss of multicast in a cluster that sends none.
+/// After this many losses and partitions, some datagram must have been dropped. A single one may
+/// match nothing, like multicast loss in a cluster that only uses unicast.
 const CUTS_WITH_EFFECT: u64 = 10;
-/// The same for delays. A single one may hit a node that is paused.
+/// The same for delays, since a single one may hit a paused node.
 const DELAYS_WITH_EFFECT: u64 = 3;
 
 /// Result of a fault.
@@ -25,10 +26,10 @@ const DELAYS_WITH_EFFECT: u64 = 3;
 pub enum FaultResult {
     /// The fault was injected.
     Done,
-    /// The fault was omitted, because the cluster is not specified to survive it at that moment, or
-    /// because there was no suitable target.
+    /// The cluster isn't specified to survive the fault at that moment, or there was no suitable
+    /// target.
     Skipped,
-    /// The fault is a command to the cluster, which refused it or did not complete it in time.
+    /// The cluster rejected the operator command or didn't complete it in time.
     Refused,
 }
 
@@ -55,31 +56,31 @@ pub struct Report {
     pub rounds: u64,
     /// Number of faults, by kind and result.
     pub faults: BTreeMap<(Kind, FaultResult), u64>,
-    /// Datagrams that the rules dropped: multicast, unicast.
-    pub dropped: (u64, u64),
-    /// Frames that have passed through a delay.
+    /// Datagrams dropped at the bridge.
+    pub dropped: Dropped,
+    /// Number of delayed frames.
     pub delayed: u64,
-    /// Datagrams of the nodes with the `xdp` datapath.
+    /// Datagram counts of the nodes that use `xdp`.
     pub rings: Rings,
     /// Number of operations, by outcome.
     pub outcomes: BTreeMap<&'static str, u64>,
     /// Number of retransmissions.
     pub retransmitted: u64,
-    /// Number of clients that were replaced together with their operations in flight.
+    /// Number of clients replaced with operations in flight.
     pub client_crashes: u64,
     /// Result of checking all histories.
-    pub judgement: Findings,
+    pub findings: Findings,
     /// Number of keys that were read again at the end of the run.
     pub read_again: u64,
     /// Longest period without a completed operation.
     pub longest_gap: Duration,
     /// End of that period.
     pub longest_gap_until: Duration,
-    /// Longest time from healing all faults until every client got several replies.
+    /// Longest time from healing until every client had several replies.
     pub longest_recovery: Duration,
     /// Leaders of all terms.
     pub leaders: Leaders,
-    /// Number of rounds after which all replicas had the same state.
+    /// Number of rounds after which the replicas converged.
     pub equal_states: u64,
     /// Number of snapshots that nodes installed.
     pub snapshots_installed: u64,
@@ -96,13 +97,13 @@ impl Report {
             took: Duration::ZERO,
             rounds: 0,
             faults: BTreeMap::new(),
-            dropped: (0, 0),
+            dropped: Dropped::default(),
             delayed: 0,
             rings: Rings::default(),
             outcomes: BTreeMap::new(),
             retransmitted: 0,
             client_crashes: 0,
-            judgement: Findings::default(),
+            findings: Findings::default(),
             read_again: 0,
             longest_gap: Duration::ZERO,
             longest_gap_until: Duration::ZERO,
@@ -128,7 +129,7 @@ impl Report {
             .sum()
     }
 
-    /// Describes what the run was meant to test, and has not tested according to the counters.
+    /// Lists what the run was meant to exercise but, according to the counters, didn't.
     pub fn missing_evidence(&self) -> Vec<String> {
         let done = |kind| {
             self.faults
@@ -139,14 +140,12 @@ impl Report {
         let mut missing = Vec::new();
 
         let cuts = done(Kind::Loss) + done(Kind::Partition);
-        if cuts >= CUTS_WITH_EFFECT && self.dropped == (0, 0) {
-            missing.push(format!(
-                "{cuts} losses and partitions have dropped no datagram"
-            ));
+        if cuts >= CUTS_WITH_EFFECT && self.dropped == Dropped::default() {
+            missing.push(format!("{cuts} losses and partitions dropped no datagrams"));
         }
         let delays = done(Kind::Slow);
         if delays >= DELAYS_WITH_EFFECT && self.delayed == 0 {
-            missing.push(format!("{delays} slow links have delayed no frame"));
+            missing.push(format!("{delays} slow links delayed no frames"));
         }
 
         for (verb, share) in [
@@ -155,7 +154,7 @@ impl Report {
         ] {
             if self.setup.datapaths.has_xdp() && share.ring == 0 {
                 missing.push(format!(
-                    "the nodes with xdp have {verb} none of {} datagrams through a ring",
+                    "the xdp nodes {verb} none of their {} datagrams through a ring",
                     share.all
                 ));
             }
@@ -163,22 +162,22 @@ impl Report {
         missing
     }
 
-    /// Whether the run passed: at least one round was checked, and there are no violations.
+    /// Whether at least one round was checked, without any violations.
     pub fn passed(&self) -> bool {
-        self.violations.is_empty() && self.judgement.violations.is_empty() && self.rounds > 0
+        self.violations.is_empty() && self.findings.violations.is_empty() && self.rounds > 0
     }
 
-    /// Descriptions of all violations.
+    /// Describes all violations.
     pub fn all_violations(&self) -> Vec<String> {
         let keys = self
-            .judgement
+            .findings
             .violations
             .iter()
             .map(|finding| finding.what.clone());
         self.violations.iter().cloned().chain(keys).collect()
     }
 
-    /// The report as one JSON object.
+    /// Returns the report as a JSON object.
     pub fn to_json(&self) -> Value {
         let mut faults = BTreeMap::<_, BTreeMap<_, u64>>::new();
         for ((kind, result), count) in &self.faults {
@@ -187,7 +186,8 @@ impl Report {
                 .or_default()
                 .insert(result.name(), *count);
         }
-        let judgement = &self.judgement;
+
+        let findings = &self.findings;
         json!({
             "passed": self.passed(),
             "seed": self.setup.seed,
@@ -203,21 +203,21 @@ impl Report {
             "rounds": self.rounds,
             "faults": faults,
             "faults_injected": self.count(FaultResult::Done),
-            "datagrams_dropped_multicast": self.dropped.0,
-            "datagrams_dropped_unicast": self.dropped.1,
+            "datagrams_dropped_multicast": self.dropped.multicast,
+            "datagrams_dropped_unicast": self.dropped.unicast,
             "frames_delayed": self.delayed,
             "ring_received_datagrams": self.rings.received().ring,
             "ring_transmitted_datagrams": self.rings.transmitted().ring,
-            "operations": judgement.operations,
+            "operations": findings.operations,
             "outcomes": self.outcomes,
             "retransmitted": self.retransmitted,
             "client_crashes": self.client_crashes,
-            "acknowledged_writes": judgement.acknowledged_writes,
-            "acknowledged_increments": judgement.increments,
-            "lost_increments": judgement.lost.to_string(),
-            "doubled_increments": judgement.doubled.to_string(),
-            "keys": judgement.keys,
-            "keys_undecided": judgement.undecided.len(),
+            "acknowledged_writes": findings.acknowledged_writes,
+            "acknowledged_increments": findings.increments,
+            "lost_increments": findings.lost.to_string(),
+            "doubled_increments": findings.doubled.to_string(),
+            "keys": findings.keys,
+            "keys_undecided": findings.undecided.len(),
             "keys_read_again": self.read_again,
             "longest_gap_ms": self.longest_gap.as_secs_f64() * 1e3,
             "longest_gap_until_s": self.longest_gap_until.as_secs_f64(),
@@ -229,23 +229,8 @@ impl Report {
             "violations": self.all_violations(),
         })
     }
-}
 
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let judgement = &self.judgement;
-        let operations = self
-            .outcomes
-            .iter()
-            .map(|(outcome, count)| format!("{count} {outcome}"));
-        let operations: Vec<_> = operations.collect();
-        writeln!(f, "run              {}", self.setup)?;
-        writeln!(
-            f,
-            "rounds           {} in {:.0} s",
-            self.rounds,
-            self.took.as_secs_f64()
-        )?;
+    fn write_faults(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "faults           {} (delays by {})",
@@ -253,30 +238,34 @@ impl fmt::Display for Report {
             self.delays
         )?;
         for kind in Kind::ALL {
-            let of = |result| self.faults.get(&(kind, result)).copied().unwrap_or(0);
-            let counts = [
-                FaultResult::Done,
-                FaultResult::Skipped,
-                FaultResult::Refused,
-            ]
-            .map(of);
-            if counts != [0; 3] {
-                let [done, skipped, refused] = counts;
-                write!(f, "  {:<14} {done}", kind.name())?;
-                for (count, what) in [(skipped, "skipped"), (refused, "refused")] {
-                    if count > 0 {
-                        write!(f, ", {count} {what}")?;
-                    }
-                }
-                writeln!(f)?;
+            let count = |result| self.faults.get(&(kind, result)).copied().unwrap_or(0);
+            let done = count(FaultResult::Done);
+            let skipped = count(FaultResult::Skipped);
+            let refused = count(FaultResult::Refused);
+            if done + skipped + refused == 0 {
+                continue;
             }
+
+            write!(f, "  {:<14} {done}", kind.name())?;
+            if skipped > 0 {
+                write!(f, ", {skipped} skipped")?;
+            }
+            if refused > 0 {
+                write!(f, ", {refused} refused")?;
+            }
+            writeln!(f)?;
         }
+        Ok(())
+    }
+
+    fn write_network(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "dropped          {} multicast and {} unicast datagrams",
-            self.dropped.0, self.dropped.1
+            self.dropped.multicast, self.dropped.unicast
         )?;
         writeln!(f, "delayed          {} frames", self.delayed)?;
+
         if self.setup.datapaths.has_xdp() {
             let received = self.rings.received();
             let transmitted = self.rings.transmitted();
@@ -286,6 +275,65 @@ impl fmt::Display for Report {
                 received.ring, received.all, transmitted.ring, transmitted.all
             )?;
         }
+        Ok(())
+    }
+
+    fn write_checks(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let findings = &self.findings;
+        writeln!(
+            f,
+            "writes           {} acknowledged; {} keys, {} of them read again at the end",
+            findings.acknowledged_writes, findings.keys, self.read_again
+        )?;
+        writeln!(
+            f,
+            "increments       {} acknowledged, {} lost, {} executed twice",
+            findings.increments, findings.lost, findings.doubled
+        )?;
+
+        let undecided = match findings.undecided.len() {
+            0 => String::new(),
+            count => format!(" ({count} of {} keys undecided)", findings.keys),
+        };
+        let linearizable = if findings.violations.is_empty() {
+            "yes"
+        } else {
+            "NO"
+        };
+        writeln!(f, "linearizable     {linearizable}{undecided}")?;
+
+        let violations = self.all_violations();
+        for violation in violations.iter().take(SHOWN_MAX) {
+            writeln!(f, "VIOLATION        {violation}")?;
+        }
+        if violations.len() > SHOWN_MAX {
+            writeln!(
+                f,
+                "                 and {} more",
+                violations.len() - SHOWN_MAX
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "run              {}", self.setup)?;
+        writeln!(
+            f,
+            "rounds           {} in {:.0} s",
+            self.rounds,
+            self.took.as_secs_f64()
+        )?;
+        self.write_faults(f)?;
+        self.write_network(f)?;
+
+        let operations: Vec<_> = self
+            .outcomes
+            .iter()
+            .map(|(outcome, count)| format!("{count} {outcome}"))
+            .collect();
         writeln!(f, "operations       {}", operations.join(", "))?;
         writeln!(
             f,
@@ -303,6 +351,7 @@ impl fmt::Display for Report {
             "recovery         all clients got replies within {:.0} ms after healing",
             self.longest_recovery.as_secs_f64() * 1e3
         )?;
+
         writeln!(
             f,
             "leader changes   {}, of which {} are not explained by a fault",
@@ -314,37 +363,8 @@ impl fmt::Display for Report {
             "replicas         equal after {} of {} rounds; {} snapshots installed",
             self.equal_states, self.rounds, self.snapshots_installed
         )?;
-        writeln!(
-            f,
-            "writes           {} acknowledged; {} keys, {} of them read again at the end",
-            judgement.acknowledged_writes, judgement.keys, self.read_again
-        )?;
-        writeln!(
-            f,
-            "increments       {} acknowledged, {} lost, {} executed twice",
-            judgement.increments, judgement.lost, judgement.doubled
-        )?;
-        let undecided = match judgement.undecided.len() {
-            0 => String::new(),
-            count => format!(" ({count} of {} keys undecided)", judgement.keys),
-        };
-        let linearizable = if judgement.violations.is_empty() {
-            "yes"
-        } else {
-            "NO"
-        };
-        writeln!(f, "linearizable     {linearizable}{undecided}")?;
-        let violations = self.all_violations();
-        for violation in violations.iter().take(SHOWN_MAX) {
-            writeln!(f, "VIOLATION        {violation}")?;
-        }
-        if violations.len() > SHOWN_MAX {
-            writeln!(
-                f,
-                "                 and {} more",
-                violations.len() - SHOWN_MAX
-            )?;
-        }
+
+        self.write_checks(f)?;
         write!(f, "{}", if self.passed() { "PASSED" } else { "FAILED" })
     }
 }
@@ -370,7 +390,7 @@ mod tests {
         }
         assert_eq!(report.missing_evidence().len(), 4);
 
-        report.dropped = (0, 1);
+        report.dropped.unicast = 1;
         report.delayed = 1;
         let counters = ["ring_received", "received", "transmitted"].map(|name| CounterValue {
             name: format!("socket.{name}_datagrams.peers"),
@@ -385,7 +405,7 @@ mod tests {
         );
         assert_eq!(
             report.missing_evidence(),
-            ["the nodes with xdp have transmitted none of 5 datagrams through a ring"]
+            ["the xdp nodes transmitted none of their 5 datagrams through a ring"]
         );
     }
 
@@ -398,7 +418,7 @@ mod tests {
         report.fault(Kind::Kill, FaultResult::Done);
         report.fault(Kind::Kill, FaultResult::Skipped);
         for (term, id) in [(1, 1), (2, 3), (5, 1)] {
-            report.leaders.lead(Instant::ZERO, term, id);
+            report.leaders.record(Instant::ZERO, term, id);
         }
         assert!(report.passed());
         let text = report.to_string();

@@ -1,5 +1,4 @@
-//! Counts the datagrams of the nodes with the `xdp` datapath, to prove that a run has used their
-//! rings.
+//! Counts the datagrams of `xdp` nodes, to prove that a run actually used their rings.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +19,8 @@ impl Share {
             status
                 .counters
                 .iter()
-                .filter(|it| it.name.starts_with(&prefix))
-                .map(|it| it.value)
+                .filter(|counter| counter.name.starts_with(&prefix))
+                .map(|counter| counter.value)
                 .sum::<u64>()
         };
         Self {
@@ -38,7 +37,7 @@ impl Share {
     }
 }
 
-/// The last counters of each process. One that starts and ends within a round is missing.
+/// The latest counters by PID. Misses processes that start and exit within one round.
 #[derive(Clone, Debug, Default)]
 pub struct Rings {
     received: BTreeMap<u32, Share>,
@@ -46,7 +45,7 @@ pub struct Rings {
 }
 
 impl Rings {
-    /// Records the status of the process with this id.
+    /// Records a process's counters.
     pub fn record(&mut self, pid: u32, status: &StatusReport) {
         self.received
             .insert(pid, Share::of(status, "received_datagrams"));
@@ -54,7 +53,7 @@ impl Rings {
             .insert(pid, Share::of(status, "transmitted_datagrams"));
     }
 
-    /// The datagrams that all processes have received.
+    /// Total received by all processes.
     pub fn received(&self) -> Share {
         self.received
             .values()
@@ -62,7 +61,7 @@ impl Rings {
             .fold(Share::default(), Share::add)
     }
 
-    /// The datagrams that all processes have transmitted.
+    /// Total transmitted by all processes.
     pub fn transmitted(&self) -> Share {
         self.transmitted
             .values()

@@ -1,5 +1,5 @@
-//! Runs the rounds: injects the scheduled faults, heals them, waits until the cluster is stable,
-//! and checks the history.
+//! The main loop. Each round injects faults, heals them, waits for the cluster to recover, and
+//! checks the history.
 
 use std::fs;
 use std::io;
@@ -22,24 +22,22 @@ use super::testbed::Testbed;
 use super::{clients, schedule, stability};
 use crate::HANG;
 
-/// Interval between two turns of the main loop.
-const PACE: Duration = Duration::from_millis(5);
-/// Interval for reading the nodes' logs. It must be short, because a leader change is attributed to
-/// the faults at about that time.
-const LOGS_PACE: Duration = Duration::from_millis(200);
-/// Number of violations after which a run ends. The first ones are the most useful.
+const TURN_INTERVAL: Duration = Duration::from_millis(5);
+/// Must be short, because a leader change is attributed to the faults active when it's read from
+/// the logs.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A run stops after this many violations.
 const VIOLATIONS_MAX: usize = 10;
-/// Number of replies that every client must get after healing.
-const ANSWERED_AGAIN: u64 = 20;
+/// How many replies every client must get after healing.
+const REPLIES_AFTER_HEALING: u64 = 20;
 
-/// Executes a run; requires the enclosing namespaces. Setting `stop` ends it early without an
-/// error.
+/// Executes a run inside the outer namespaces. Setting `stop` ends it early without an error.
 ///
 /// # Errors
-/// If a system call or a command of the test environment fails. This says nothing about the
-/// cluster.
+/// Fails if the test environment does. Problems with the cluster are reported as violations
+/// instead.
 pub fn run(plan: Plan, stop: &AtomicBool) -> io::Result<Report> {
-    let mut chaos = Chaos::begin(plan)?;
+    let mut chaos = Chaos::start(plan)?;
     let mut round = 0;
     while !stop.load(Ordering::Relaxed)
         && !chaos.has_enough_violations()
@@ -48,31 +46,37 @@ pub fn run(plan: Plan, stop: &AtomicBool) -> io::Result<Report> {
         chaos.round(round, stop)?;
         round += 1;
     }
-    chaos.end()
+    chaos.finish()
 }
 
-/// A run in progress.
 struct Chaos {
     testbed: Testbed,
     load: Clients,
     faults: Faults,
     supervisor: Supervisor,
-    pace: (Sender<()>, Receiver<()>),
+    /// Never carries a message: only used to wait with a timeout.
+    idle: (Sender<()>, Receiver<()>),
     logs_due: Instant,
-    judging: Option<(u64, JoinHandle<Findings>)>,
+    pending_check: Option<PendingCheck>,
+}
+
+/// The check of a round's history, which runs in the background during the next round.
+struct PendingCheck {
+    round: u64,
+    thread: JoinHandle<Findings>,
 }
 
 impl Chaos {
-    fn begin(plan: Plan) -> io::Result<Self> {
+    fn start(plan: Plan) -> io::Result<Self> {
         let testbed = Testbed::start(plan)?;
         Ok(Self {
             load: clients::start(&testbed.plan.setup, &testbed.options, testbed.clock),
             testbed,
             faults: Faults::default(),
             supervisor: Supervisor::default(),
-            pace: mpsc::channel(),
+            idle: mpsc::channel(),
             logs_due: Instant::ZERO,
-            judging: None,
+            pending_check: None,
         })
     }
 
@@ -81,9 +85,9 @@ impl Chaos {
     }
 
     fn turn(&mut self) -> io::Result<()> {
-        _ = self.pace.1.recv_timeout(PACE);
+        _ = self.idle.1.recv_timeout(TURN_INTERVAL);
         if self.testbed.clock.now() >= self.logs_due {
-            self.logs_due = self.testbed.clock.now() + LOGS_PACE;
+            self.logs_due = self.testbed.clock.now() + LOG_POLL_INTERVAL;
             self.testbed.read_logs()?;
         }
         self.supervisor.turn(&mut self.testbed)
@@ -93,48 +97,56 @@ impl Chaos {
         let plan = &self.testbed.plan;
         let length = plan.round;
         let schedule = schedule::round(plan.setup.seed, number, length, &plan.kinds, plan.always);
-        self.testbed.note(&format!(
+        self.testbed.log(&format!(
             "round {number}: {} faults scheduled",
             schedule.len()
         ));
-        let began = self.testbed.clock.now();
+
+        let started = self.testbed.clock.now();
         self.load
             .begin(&clients::load(&self.testbed.plan.setup, number));
-        let mut next = schedule.iter().peekable();
+        let mut upcoming = schedule.iter().peekable();
         loop {
             self.turn()?;
-            let since = self.testbed.clock.now().since(began);
-            while let Some(timed) = next.next_if(|timed| timed.at <= since) {
+            let elapsed = self.testbed.clock.now().since(started);
+            while let Some(timed) = upcoming.next_if(|timed| timed.at <= elapsed) {
                 self.faults
                     .inject(&mut self.testbed, &mut self.supervisor, timed)?;
             }
             let now = self.testbed.clock.now();
             self.faults.undo_due(&mut self.testbed, now)?;
-            if since >= length || stop.load(Ordering::Relaxed) || self.has_enough_violations() {
+            if elapsed >= length || stop.load(Ordering::Relaxed) || self.has_enough_violations() {
                 break;
             }
         }
+
         self.faults.heal(&mut self.testbed)?;
         let record = self.wait_until_stable()?;
-        self.judge(number, record)?;
+        self.check_round(number, record)?;
         self.testbed.report.rounds += 1;
+        self.log_progress();
+        Ok(())
+    }
+
+    fn log_progress(&mut self) {
         let minutes = |time: Duration| time.as_secs_f64() / 60.0;
-        self.testbed.note(&format!(
+        let report = &self.testbed.report;
+        let progress = format!(
             "{:.1} of {:.1} minutes: {} rounds, {} faults, {} leader changes ({} unexplained), {} \
              violations",
             minutes(self.testbed.clock.now().since(Instant::ZERO)),
             minutes(self.testbed.plan.length),
-            self.testbed.report.rounds,
-            self.testbed.report.count(FaultResult::Done),
-            self.testbed.report.leaders.changes(),
-            self.testbed.report.leaders.unexplained(),
-            self.testbed.report.all_violations().len()
-        ));
-        Ok(())
+            report.rounds,
+            report.count(FaultResult::Done),
+            report.leaders.changes(),
+            report.leaders.unexplained(),
+            report.all_violations().len()
+        );
+        self.testbed.log(&progress);
     }
 
-    /// Waits until all clients get replies, collects their records, and waits until all replicas
-    /// are equal.
+    /// Waits for the clients to get replies and the replicas to converge, and returns the round's
+    /// record.
     fn wait_until_stable(&mut self) -> io::Result<Record> {
         let before = self.load.answered();
         let healed = self.testbed.clock.now();
@@ -143,63 +155,66 @@ impl Chaos {
             Ok(now
                 .iter()
                 .zip(&before)
-                .all(|(now, before)| *now >= before + ANSWERED_AGAIN))
+                .all(|(now, before)| *now >= before + REPLIES_AFTER_HEALING))
         })?;
-        self.testbed.report.longest_recovery = self
-            .testbed
-            .report
-            .longest_recovery
-            .max(self.testbed.clock.now().since(healed));
-        let commands = self.until(
-            "a cluster command or a node replacement has not ended",
+        let recovery = self.testbed.clock.now().since(healed);
+        let report = &mut self.testbed.report;
+        report.longest_recovery = report.longest_recovery.max(recovery);
+
+        let commands_finished = self.until(
+            "a cluster command or node replacement is still running",
             |chaos| Ok(chaos.supervisor.is_idle()),
         )?;
-        // A replacement that hangs is reported once, and must not prevent later ones.
+        // Report a stuck replacement once, and don't let it block later ones.
         self.supervisor.abandon_replacement();
+
         self.load.pause();
         let mut record = Record::default();
         self.until("some clients still have operations in flight", |chaos| {
             Ok(chaos.load.collect(&mut record))
         })?;
-        let mut last = String::new();
-        let settled = served
-            && commands
+
+        let mut observed = String::new();
+        let is_stable = served
+            && commands_finished
             && self.until("the membership is not stable", |chaos| {
-                stability::settled(&mut chaos.testbed, &mut last)
+                stability::membership_is_stable(&mut chaos.testbed, &mut observed)
             })?;
-        if !settled {
-            self.testbed.note(&last);
+        if !is_stable {
+            self.testbed.log(&observed);
         }
-        let mut last = String::new();
-        if settled
+
+        let mut observed = String::new();
+        let converged = is_stable
             && self.until("the replicas have different states", |chaos| {
-                stability::replicas_are_equal(&mut chaos.testbed, &mut last)
-            })?
-        {
+                stability::replicas_are_equal(&mut chaos.testbed, &mut observed)
+            })?;
+        self.testbed.log(&observed);
+        if converged {
             self.testbed.report.equal_states += 1;
-            self.testbed.note(&last);
         } else {
-            self.testbed.note(&last);
-            stability::keep_status(&self.testbed)?;
+            stability::save_status(&self.testbed)?;
         }
+
         self.testbed.read_logs()?;
         Ok(record)
     }
 
-    /// Waits until a condition holds. Otherwise records a violation and returns false.
+    /// Waits for `condition`. After [`HANG`], records `violation` and returns `false`.
     fn until(
         &mut self,
-        what: &str,
-        mut is_so: impl FnMut(&mut Self) -> io::Result<bool>,
+        violation: &str,
+        mut condition: impl FnMut(&mut Self) -> io::Result<bool>,
     ) -> io::Result<bool> {
-        let end = self.testbed.clock.now() + HANG;
-        while !is_so(self)? {
+        let deadline = self.testbed.clock.now() + HANG;
+        while !condition(self)? {
             if self.has_enough_violations() {
                 return Ok(false);
             }
-            if self.testbed.clock.now() > end {
-                self.testbed
-                    .violation(format!("{HANG:?} after all faults were healed: {what}"));
+            if self.testbed.clock.now() > deadline {
+                self.testbed.violation(format!(
+                    "{HANG:?} after all faults were healed: {violation}"
+                ));
                 return Ok(false);
             }
             self.turn()?;
@@ -207,78 +222,74 @@ impl Chaos {
         Ok(true)
     }
 
-    fn judge(&mut self, round: u64, mut record: Record) -> io::Result<()> {
+    fn check_round(&mut self, round: u64, mut record: Record) -> io::Result<()> {
         let mut history = self.decode(&mut record);
         self.load.read(&checked::reads_of(checked::keys(&history)));
-        // The run has failed already. Without the last replies, writes would look lost that are
-        // not.
+        // Skip the check if the run has already failed: without the final reads, writes would
+        // wrongly look lost.
         if self.has_enough_violations()
-            || !self.until("the final reads of the round have not ended", |chaos| {
+            || !self.until("the round's final reads are still in flight", |chaos| {
                 Ok(chaos.load.collect(&mut record))
             })?
         {
             return Ok(());
         }
+
         self.testbed
-            .note(&format!("round {round}: {:?}", record.outcomes));
+            .log(&format!("round {round}: {:?}", record.outcomes));
         history.append(self.decode(&mut record));
         for (outcome, count) in record.outcomes {
             *self.testbed.report.outcomes.entry(outcome).or_default() += count;
         }
         self.testbed.report.retransmitted += record.retransmitted;
         self.testbed.report.client_crashes += record.crashes;
-        self.judged();
-        self.judging = Some((round, thread::spawn(move || checked::judge(&history))));
+
+        self.finish_pending_check();
+        let thread = thread::spawn(move || checked::judge(&history));
+        self.pending_check = Some(PendingCheck { round, thread });
         Ok(())
     }
 
-    /// Takes the history out of a record. Its errors and its invalid replies are violations.
+    /// Moves the history out of `record`, reporting errors and invalid replies as violations.
     fn decode(&mut self, record: &mut Record) -> KvHistory {
         let (history, invalid) = checked::decode(&std::mem::take(&mut record.history));
-        record
-            .errors
-            .drain(..)
-            .chain(invalid)
-            .for_each(|error| self.testbed.violation(error));
+        for error in record.errors.drain(..).chain(invalid) {
+            self.testbed.violation(error);
+        }
         history
     }
 
-    /// Collects the result for the previous round, which a thread checks in the background.
-    fn judged(&mut self) {
-        let Some((round, thread)) = self.judging.take() else {
+    fn finish_pending_check(&mut self) {
+        let Some(PendingCheck { round, thread }) = self.pending_check.take() else {
             return;
         };
-        match thread.join() {
-            Ok(judgement) => {
-                for (number, Finding { what, history }) in
-                    judgement.violations.iter().take(SHOWN_MAX).enumerate()
-                {
-                    self.testbed
-                        .note(&format!("VIOLATION in round {round}: {what}"));
-                    let path = self
-                        .testbed
-                        .plan
-                        .directory
-                        .join(format!("violation-{round}-{number}.txt"));
-                    _ = fs::write(path, format!("{what}\n\n{history}"));
-                }
-                self.testbed.report.judgement.add(judgement);
-            }
-            Err(_) => self
-                .testbed
-                .violation(format!("the check of round {round} panicked")),
+        let Ok(findings) = thread.join() else {
+            self.testbed
+                .violation(format!("the check of round {round} panicked"));
+            return;
+        };
+
+        let shown = findings.violations.iter().take(SHOWN_MAX);
+        for (number, Finding { what, history }) in shown.enumerate() {
+            self.testbed
+                .log(&format!("VIOLATION in round {round}: {what}"));
+            let name = format!("violation-{round}-{number}.txt");
+            let path = self.testbed.plan.directory.join(name);
+            _ = fs::write(path, format!("{what}\n\n{history}"));
         }
+        self.testbed.report.findings.add(findings);
     }
 
-    fn end(mut self) -> io::Result<Report> {
-        self.judged();
-        let settled = checked::reads_of(self.testbed.report.judgement.settled.keys());
+    /// Checks that the keys of earlier rounds still have their final values.
+    fn reread_keys(&mut self) -> io::Result<()> {
+        let settled = checked::reads_of(self.testbed.report.findings.settled.keys());
         self.testbed.report.read_again = settled.len() as u64;
         self.load.read(&settled);
         let mut record = Record::default();
-        self.until("the reads at the end of the run have not ended", |chaos| {
+        self.until("the run's final reads are still in flight", |chaos| {
             Ok(chaos.load.collect(&mut record))
         })?;
+
         for operation in self.decode(&mut record).operations() {
             let Op::Key {
                 key,
@@ -287,8 +298,8 @@ impl Chaos {
             else {
                 continue;
             };
-            // A round that was given up may have left its reads.
-            let Some(before) = self.testbed.report.judgement.settled.get(key) else {
+            // An abandoned round may have left reads behind.
+            let Some(before) = self.testbed.report.findings.settled.get(key) else {
                 continue;
             };
             match &operation.output {
@@ -303,15 +314,24 @@ impl Chaos {
                 }
             }
         }
+
+        Ok(())
+    }
+
+    fn finish(mut self) -> io::Result<Report> {
+        self.finish_pending_check();
+        self.reread_keys()?;
         self.testbed.report.dropped = self.testbed.namespaces.dropped()?;
         self.testbed.report.delayed = self.testbed.namespaces.delayed()?;
         for what in self.testbed.report.missing_evidence() {
             self.testbed.violation(what);
         }
+
         let gap = self.load.longest_gap();
         self.testbed.report.longest_gap = gap.length;
         self.testbed.report.longest_gap_until = gap.until.since(Instant::ZERO);
         self.testbed.report.took = self.testbed.clock.now().since(Instant::ZERO);
+
         let text = self.testbed.report.to_string();
         fs::write(self.testbed.plan.directory.join("report.txt"), &text)?;
         fs::write(
@@ -322,10 +342,10 @@ impl Chaos {
     }
 }
 
-/// Creates the directory of a run: the given one, or a temporary one.
+/// Creates the run's directory, which defaults to a temporary one.
 ///
 /// # Errors
-/// If it cannot be created.
+/// Fails if the directory can't be created.
 pub fn make_directory(wanted: Option<&Path>) -> io::Result<PathBuf> {
     let path = wanted.map_or_else(
         || std::env::temp_dir().join(format!("hovercraft-chaos-{}", std::process::id())),

@@ -1,11 +1,11 @@
-//! Schedule of a round: a list of faults with their times, drawn from the seed and the number of
-//! the round.
+//! Generates each round's faults from the seed and the round number.
 //!
-//! Each kind of fault has its own random stream, so omitting one kind does not change the others. A
-//! round has only some of the kinds (swarm testing); otherwise frequent kinds would hide rare
-//! combinations.
+//! Every kind of fault has its own random stream, so omitting one doesn't change the others. A
+//! round only uses some of the kinds (swarm testing), because frequent ones would otherwise hide
+//! rare combinations.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::Rng;
@@ -15,12 +15,12 @@ use simulator::streams::stream;
 use super::links::Cast;
 use super::setup::{Host, Setup};
 
-/// Pause that a leader must survive without an election. Such pauses are normal on a busy machine.
+/// Longest pause that a leader must survive without an election, as is normal on a busy machine.
 pub const PAUSE_SURVIVED: Duration = Duration::from_millis(30);
 
 /// Kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[expect(missing_docs, reason = "`Fault` says what they are")]
+#[expect(missing_docs, reason = "documented on `Fault`")]
 pub enum Kind {
     Kill,
     KillAll,
@@ -92,35 +92,35 @@ impl Kind {
     /// Returns the kind with this name.
     ///
     /// # Errors
-    /// A list of the valid names.
+    /// Lists the valid names if `name` isn't one of them.
     pub fn parse(name: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|kind| kind.name() == name);
         found.ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::name).join(", ")))
     }
 
-    /// Minimum and maximum of the mean time between two such faults, in milliseconds.
-    fn every_ms(self) -> (u64, u64) {
+    /// Range from which a round picks the mean interval between such faults.
+    fn interval_ms(self) -> RangeInclusive<u64> {
         match self {
-            Self::KillAll | Self::Replace => (6_000, 12_000),
-            Self::Wipe | Self::Restart | Self::Move | Self::Hog => (3_000, 8_000),
+            Self::KillAll | Self::Replace => 6_000..=12_000,
+            Self::Wipe | Self::Restart | Self::Move | Self::Hog => 3_000..=8_000,
             Self::Kill
             | Self::Pause
             | Self::Loss
             | Self::Partition
             | Self::Slow
             | Self::Aggregator
-            | Self::Gateway => (800, 4_000),
-            Self::Transfer | Self::Snapshot => (1_000, 5_000),
+            | Self::Gateway => 800..=4_000,
+            Self::Transfer | Self::Snapshot => 1_000..=5_000,
         }
     }
 }
 
-/// Node that a fault affects, resolved when the fault happens.
+/// The node that a fault hits, resolved at injection time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// The current leader, or the first running node if there is no leader.
     Leader,
-    /// One of the running nodes: this number modulo their count.
+    /// An index into the running nodes, modulo their count.
     Any(u16),
 }
 
@@ -135,7 +135,7 @@ pub enum Direction {
     Both,
 }
 
-/// Hosts whose datagrams to or from a node are lost.
+/// The hosts on the other side of a cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Between {
     /// All other nodes.
@@ -149,28 +149,28 @@ pub enum Between {
 /// A fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// kill -9. The node is started again after a while.
+    /// SIGKILL, followed by a restart.
     Kill {
         /// Affected node.
         target: Target,
-        /// Time until it is started again.
+        /// Delay before the restart.
         down: Duration,
     },
-    /// kill -9 of all nodes at once. Skipped in memory mode, where the data would be lost.
+    /// SIGKILL for all nodes. Skipped in memory mode, where it would lose the data.
     KillAll {
-        /// Time until they are started again.
+        /// Delay before the restart.
         down: Duration,
     },
-    /// SIGTERM, then a new start.
+    /// SIGTERM, followed by a restart.
     Restart {
         /// Affected node.
         target: Target,
     },
-    /// kill -9 and removal of the node's data. The node joins the group again.
+    /// Kills the node and deletes its data, so that it has to rejoin.
     Wipe {
         /// Affected node.
         target: Target,
-        /// Time until it is started again.
+        /// Delay before the restart.
         down: Duration,
     },
     /// SIGSTOP, and later SIGCONT.
@@ -180,11 +180,11 @@ pub enum Fault {
         /// Duration of the pause.
         span: Duration,
     },
-    /// Processes that only consume processor time.
+    /// Processes that compete for the CPU.
     Hog {
         /// Number of processes.
         count: u16,
-        /// Whether they start other processes all the time, which also keeps the kernel busy.
+        /// Whether they fork constantly, which also keeps the kernel busy.
         forks: bool,
         /// Duration.
         span: Duration,
@@ -213,7 +213,7 @@ pub enum Fault {
         /// Duration.
         span: Duration,
     },
-    /// A running node gets a new interface with another address, and its name follows.
+    /// A running node gets a new interface and address, and its host name is updated.
     Move {
         /// Affected node.
         target: Target,
@@ -225,14 +225,14 @@ pub enum Fault {
     },
     /// A spare node joins, and another node is removed.
     Replace {
-        /// Node that is removed.
+        /// The node to remove.
         target: Target,
-        /// Whether `cluster add` announces the new node before it is started.
+        /// Whether to run `cluster add` before starting the new node.
         announced: bool,
     },
     /// All nodes take a snapshot.
     Snapshot,
-    /// A fault of the aggregator or the gateway.
+    /// A fault in the aggregator or gateway.
     Role {
         /// Affected process.
         role: Host,
@@ -241,15 +241,15 @@ pub enum Fault {
     },
 }
 
-/// Fault of a process without durable state.
+/// A fault in a process without durable state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleFault {
-    /// kill -9. The process is started again after a while.
+    /// SIGKILL, followed by a restart.
     Kill {
-        /// Time until it is started again.
+        /// Delay before the restart.
         down: Duration,
     },
-    /// SIGTERM, then a new start.
+    /// SIGTERM, followed by a restart.
     Restart,
     /// SIGSTOP, and later SIGCONT.
     Pause {
@@ -270,15 +270,16 @@ pub enum RoleFault {
 }
 
 impl Fault {
-    /// Time during which the fault may cause a leader change; `None` if it must not cause one. For
-    /// operator commands, the time is extended while they run.
+    /// How long the fault may cause a leader change, or `None` if it must not cause one.
+    ///
+    /// The window of an operator command is extended for as long as the command runs.
     pub fn leader_change_window(&self) -> Option<Duration> {
         match *self {
             Self::Kill { down, .. } | Self::KillAll { down } | Self::Wipe { down, .. } => {
                 Some(down)
             }
-            Self::Pause { span, .. } => Some(span).filter(|span| *span > PAUSE_SURVIVED),
-            Self::Cut { span, .. } => Some(span),
+            Self::Pause { span, .. } if span <= PAUSE_SURVIVED => None,
+            Self::Pause { span, .. } | Self::Cut { span, .. } => Some(span),
             Self::Restart { .. }
             | Self::Move { .. }
             | Self::Transfer { .. }
@@ -294,10 +295,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// A fault with its time.
+/// A scheduled fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timed {
-    /// Time since the beginning of the round.
+    /// Time since the start of the round.
     pub at: Duration,
     /// Kind of the fault.
     pub kind: Kind,
@@ -305,8 +306,9 @@ pub struct Timed {
     pub fault: Fault,
 }
 
-/// Returns the faults of a round of this length in order of time. Only the kinds in `wanted` occur.
-/// With `always`, every round has all of them; otherwise each kind occurs in half of the rounds.
+/// Returns a round's faults in chronological order.
+///
+/// Each kind in `wanted` occurs in half of the rounds, or in all of them if `always` is set.
 pub fn round(
     seed: u64,
     number: u64,
@@ -314,36 +316,37 @@ pub fn round(
     wanted: &[Kind],
     always: bool,
 ) -> Vec<Timed> {
-    let mut all = Vec::new();
+    let mut faults = Vec::new();
     for &kind in wanted {
         let mut rng = stream(seed, kind.name(), number);
         if !rng.random_bool(0.5) && !always {
             continue;
         }
-        let (least, most) = kind.every_ms();
-        let every = rng.random_range(least..=most);
-        let mut at = rng.random_range(0..=every);
+
+        let interval = rng.random_range(kind.interval_ms());
+        let mut at = rng.random_range(0..=interval);
         while u128::from(at) < length.as_millis() {
-            all.push(Timed {
+            faults.push(Timed {
                 at: Duration::from_millis(at),
                 kind,
-                fault: draw(kind, &mut rng),
+                fault: generate(kind, &mut rng),
             });
-            at += rng.random_range(every / 2..=every * 3 / 2);
+            at += rng.random_range(interval / 2..=interval * 3 / 2);
         }
     }
-    all.sort_by_key(|timed| (timed.at, timed.kind));
-    all
+
+    faults.sort_by_key(|timed| (timed.at, timed.kind));
+    faults
 }
 
-fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
+fn generate(kind: Kind, rng: &mut SmallRng) -> Fault {
     match kind {
         Kind::Kill => Fault::Kill {
             target: target(rng),
-            down: between(rng, 50, 3_000),
+            down: random_ms(rng, 50, 3_000),
         },
         Kind::KillAll => Fault::KillAll {
-            down: between(rng, 50, 1_500),
+            down: random_ms(rng, 50, 1_500),
         },
         Kind::Move => Fault::Move {
             target: target(rng),
@@ -353,15 +356,15 @@ fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
         },
         Kind::Wipe => Fault::Wipe {
             target: target(rng),
-            down: between(rng, 50, 2_000),
+            down: random_ms(rng, 50, 2_000),
         },
         // Half of the pauses are short: about one election timeout at most.
         Kind::Pause => {
             let short: bool = rng.random();
             let span = if short {
-                between(rng, 5, 120)
+                random_ms(rng, 5, 120)
             } else {
-                between(rng, 200, 4_000)
+                random_ms(rng, 200, 4_000)
             };
             Fault::Pause {
                 target: target(rng),
@@ -371,20 +374,23 @@ fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
         Kind::Hog => Fault::Hog {
             count: rng.random_range(1..=16),
             forks: rng.random(),
-            span: between(rng, 500, 12_000),
+            span: random_ms(rng, 500, 12_000),
         },
         Kind::Loss => cut(rng, |rng| rng.random_range(1..=40)),
         Kind::Partition => cut(rng, |_| 100),
         Kind::Slow => Fault::Slow {
             target: target(rng),
-            delay: between(rng, 1, 60),
-            span: between(rng, 500, 4_000),
+            delay: random_ms(rng, 1, 60),
+            span: random_ms(rng, 500, 4_000),
         },
         Kind::Transfer => {
             let unspecified: bool = rng.random();
-            Fault::Transfer {
-                to: (!unspecified).then(|| Target::Any(rng.random())),
-            }
+            let to = if unspecified {
+                None
+            } else {
+                Some(Target::Any(rng.random()))
+            };
+            Fault::Transfer { to }
         }
         Kind::Replace => Fault::Replace {
             target: target(rng),
@@ -405,11 +411,11 @@ fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
 fn role_fault(rng: &mut SmallRng) -> RoleFault {
     match rng.random_range(0..4) {
         0 => RoleFault::Kill {
-            down: between(rng, 0, 3_000),
+            down: random_ms(rng, 0, 3_000),
         },
         1 => RoleFault::Restart,
         2 => RoleFault::Pause {
-            span: between(rng, 1, 3_000),
+            span: random_ms(rng, 1, 3_000),
         },
         _ => RoleFault::Cut {
             direction: direction(rng),
@@ -419,7 +425,7 @@ fn role_fault(rng: &mut SmallRng) -> RoleFault {
             } else {
                 rng.random_range(1..=40)
             },
-            span: between(rng, 100, 4_000),
+            span: random_ms(rng, 100, 4_000),
         },
     }
 }
@@ -440,8 +446,8 @@ fn target(rng: &mut SmallRng) -> Target {
     }
 }
 
-fn between(rng: &mut SmallRng, least_ms: u64, most_ms: u64) -> Duration {
-    Duration::from_millis(rng.random_range(least_ms..=most_ms))
+fn random_ms(rng: &mut SmallRng, min: u64, max: u64) -> Duration {
+    Duration::from_millis(rng.random_range(min..=max))
 }
 
 fn cut(rng: &mut SmallRng, percent: impl Fn(&mut SmallRng) -> u8) -> Fault {
@@ -456,7 +462,7 @@ fn cut(rng: &mut SmallRng, percent: impl Fn(&mut SmallRng) -> u8) -> Fault {
         direction: direction(rng),
         cast: cast(rng),
         percent: percent(rng),
-        span: between(rng, 100, 4_000),
+        span: random_ms(rng, 100, 4_000),
     }
 }
 

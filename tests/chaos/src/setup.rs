@@ -1,4 +1,4 @@
-//! The cluster and the load of a run, drawn from the seed except for given values.
+//! The cluster and load of a run, generated from its seed.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -10,20 +10,18 @@ use r2p2_udp::Provider;
 use rand::Rng;
 use simulator::streams::stream;
 
-/// Name of the key file in the directory of a run.
 pub(super) const KEY_NAME: &str = "cluster.key";
 
-/// Number of nodes that are not members at first. They join and leave during the run.
+/// Number of nodes that aren't initial members, but may join later.
 pub const SPARES: u16 = 2;
 
-/// Port for requests to a single node. The next two ports are for requests to the group and for
-/// peers.
+/// Port for unicast requests. The next two are for group requests and peers.
 const PORT: u16 = 7400;
 
-/// Name of the interface in every namespace, and of the bridge where the operator is.
+/// Name of the interface in every namespace, and of the bridge, which the operator uses.
 pub const INTERFACE: &str = "eth0";
 
-/// Name of the datapath that bypasses the kernel. Its crate is empty on other systems than Linux.
+/// Name of the kernel-bypass datapath, repeated here because its crate is empty except on Linux.
 pub const XDP: &str = "xdp";
 
 /// The network between the hosts.
@@ -33,14 +31,14 @@ pub enum Network {
     Bridge,
     /// A bridge that drops multicast.
     NoMulticast,
-    /// A bridge, and the clients in another network behind a router with NAT.
+    /// A bridge, with the clients behind a NAT router.
     Nat,
     /// VXLAN tunnels to a bridge, with an MTU of 1450 bytes.
     Vxlan,
 }
 
 impl Network {
-    /// Name of the port of the bridge that leads to this host.
+    /// Returns the name of the bridge port that leads to `host`.
     pub fn port(self, host: Host) -> String {
         match (self, host) {
             (Self::Nat, Host::Clients) => "v-nat".to_owned(),
@@ -48,30 +46,29 @@ impl Network {
         }
     }
 
-    /// Whether processes with these datapaths can use this network. A VXLAN device has no native
-    /// XDP.
+    /// Whether `datapaths` work on this network. VXLAN devices have no native XDP.
     pub fn supports(self, datapaths: Datapaths) -> bool {
         self != Self::Vxlan || !datapaths.has_xdp()
     }
 }
 
-/// The datapaths of the processes.
+/// Which process uses which datapath.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Datapaths {
-    /// All have the datapath `linux`.
+    /// All processes use `linux`.
     Linux,
-    /// Nodes with an even id and the gateway have `portable`, and all others `linux`.
+    /// Even-numbered nodes and the gateway use `portable`, and the rest `linux`.
     Mixed,
-    /// All have `portable`.
+    /// All processes use `portable`.
     Portable,
-    /// Nodes, aggregator and gateway have `xdp`, and the clients `linux`. It needs root.
+    /// Nodes, aggregator and gateway use `xdp`, and the clients `linux`. Requires root.
     Xdp,
-    /// Nodes with an odd id and the aggregator have `xdp`, and all others `linux`. It needs root.
+    /// Odd-numbered nodes and the aggregator use `xdp`, and the rest `linux`. Requires root.
     MixedXdp,
 }
 
 impl Datapaths {
-    /// Whether any process has the `xdp` datapath. No seed chooses that, because it needs root.
+    /// Whether any process uses `xdp`. No seed selects it, because it requires root.
     pub fn has_xdp(self) -> bool {
         matches!(self, Self::Xdp | Self::MixedXdp)
     }
@@ -90,13 +87,13 @@ pub struct Setup {
     pub fan_out: FanOut,
     /// The network between the hosts.
     pub network: Network,
-    /// The datapaths of the processes.
+    /// Which process uses which datapath.
     pub datapaths: Datapaths,
     /// Whether clients use a gateway.
     pub gateway: bool,
     /// Durability of acknowledged writes, which also limits how many nodes may be killed.
     pub durability: Durability,
-    /// Whether nodes have two threads. Then the network thread never waits for the apply thread.
+    /// Whether nodes use separate network and apply threads.
     pub two_threads: bool,
     /// Whether each read goes to a single node.
     pub direct_reads: bool,
@@ -104,16 +101,15 @@ pub struct Setup {
     pub clients: u64,
     /// Operations in flight per client.
     pub in_flight: usize,
-    /// Log entries that a node keeps for slow followers. The values are small, so that some
-    /// followers need a snapshot.
+    /// Log entries retained for lagging followers. Kept small, so that some need a snapshot.
     pub log_entries: usize,
-    /// Growth of the log after which a node takes a snapshot, in bytes.
+    /// Log growth that triggers a snapshot.
     pub snapshot_bytes: usize,
 }
 
-/// Values given on the command line. All others are drawn from the seed.
+/// Command-line values that replace generated ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[expect(missing_docs, reason = "the same as in `Setup`")]
+#[expect(missing_docs, reason = "documented on `Setup`")]
 pub struct Overrides {
     pub nodes: Option<u16>,
     pub mode: Option<Mode>,
@@ -127,77 +123,83 @@ pub struct Overrides {
 }
 
 impl Setup {
-    /// Draws the run of this seed. A given value does not change any of the drawn ones, except that
-    /// a bridge replaces a drawn network that does not [support](Network::supports) the datapaths.
+    /// Generates the setup for `seed`.
+    ///
+    /// An override doesn't affect the other values, except that a generated network falls back to a
+    /// bridge if it doesn't [support](Network::supports) the datapaths.
     pub fn draw(seed: u64, overrides: Overrides) -> Self {
-        let of = |name| stream(seed, name, 0);
-        let one_of = |name, count| of(name).random_range(0..count);
-        let network = [
+        let rng = |name| stream(seed, name, 0);
+        let datapaths = [
+            Datapaths::Linux,
+            Datapaths::Linux,
+            Datapaths::Mixed,
+            Datapaths::Portable,
+        ];
+        let datapaths = overrides
+            .datapaths
+            .unwrap_or(pick(rng("datapaths"), &datapaths));
+
+        let networks = [
             Network::Bridge,
             Network::Bridge,
             Network::NoMulticast,
             Network::Nat,
             Network::Vxlan,
-        ][one_of("network", 5)];
-        let datapaths = overrides.datapaths.unwrap_or(
-            [
-                Datapaths::Linux,
-                Datapaths::Linux,
-                Datapaths::Mixed,
-                Datapaths::Portable,
-            ][one_of("datapaths", 4)],
-        );
+        ];
+        let mut network = pick(rng("network"), &networks);
+        if !network.supports(datapaths) {
+            network = Network::Bridge;
+        }
+
+        let modes = [
+            Mode::Hovercraft,
+            Mode::HovercraftPlusPlus,
+            Mode::HovercraftPlusPlus,
+            Mode::Raft,
+        ];
+        let fan_outs = [FanOut::Auto, FanOut::Unicast];
+        let durabilities = [Durability::Memory, Durability::Os, Durability::Sync];
         Self {
             seed,
-            nodes: overrides.nodes.unwrap_or([3, 3, 5][one_of("nodes", 3)]),
-            mode: overrides.mode.unwrap_or(
-                [
-                    Mode::Hovercraft,
-                    Mode::HovercraftPlusPlus,
-                    Mode::HovercraftPlusPlus,
-                    Mode::Raft,
-                ][one_of("mode", 4)],
-            ),
-            fan_out: overrides
-                .fan_out
-                .unwrap_or([FanOut::Auto, FanOut::Unicast][one_of("fan-out", 2)]),
-            network: overrides.network.unwrap_or(if network.supports(datapaths) {
-                network
-            } else {
-                Network::Bridge
-            }),
+            nodes: overrides.nodes.unwrap_or(pick(rng("nodes"), &[3, 3, 5])),
+            mode: overrides.mode.unwrap_or(pick(rng("mode"), &modes)),
+            fan_out: overrides.fan_out.unwrap_or(pick(rng("fan-out"), &fan_outs)),
+            network: overrides.network.unwrap_or(network),
             datapaths,
             gateway: overrides
                 .gateway
-                .unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
-            durability: overrides.durability.unwrap_or(
-                [Durability::Memory, Durability::Os, Durability::Sync][one_of("durability", 3)],
-            ),
-            two_threads: of("threads").random(),
-            direct_reads: of("direct-reads").random(),
+                .unwrap_or_else(|| rng("gateway").random_ratio(1, 3)),
+            durability: overrides
+                .durability
+                .unwrap_or(pick(rng("durability"), &durabilities)),
+            two_threads: rng("threads").random(),
+            direct_reads: rng("direct-reads").random(),
             clients: overrides
                 .clients
-                .unwrap_or_else(|| of("clients").random_range(3..=6)),
+                .unwrap_or_else(|| rng("clients").random_range(3..=6)),
             in_flight: overrides
                 .in_flight
-                .unwrap_or([1, 4, 16][one_of("in-flight", 3)]),
-            log_entries: [4096, 8192, 65_536][one_of("log", 3)],
-            snapshot_bytes: [500_000, 2_000_000, 16 << 20][one_of("snapshot", 3)],
+                .unwrap_or(pick(rng("in-flight"), &[1, 4, 16])),
+            log_entries: pick(rng("log"), &[4096, 8192, 65_536]),
+            snapshot_bytes: pick(rng("snapshot"), &[500_000, 2_000_000, 16 << 20]),
         }
     }
 
-    /// Ids of all nodes, including spare ones.
+    /// Ids of all nodes, including spares.
     pub fn ids(&self) -> std::ops::RangeInclusive<u16> {
         1..=self.nodes + SPARES
     }
 
-    /// Processes between clients and nodes.
+    /// The aggregator and gateway, if the cluster has them.
     pub fn roles(&self) -> Vec<Host> {
-        let aggregator = (self.mode == Mode::HovercraftPlusPlus).then_some(Host::Aggregator);
-        aggregator
-            .into_iter()
-            .chain(self.gateway.then_some(Host::Gateway))
-            .collect()
+        let mut roles = Vec::new();
+        if self.mode == Mode::HovercraftPlusPlus {
+            roles.push(Host::Aggregator);
+        }
+        if self.gateway {
+            roles.push(Host::Gateway);
+        }
+        roles
     }
 
     /// All hosts with a network namespace.
@@ -209,7 +211,7 @@ impl Setup {
             .collect()
     }
 
-    /// Name of the datapath of the process on this host.
+    /// Returns the name of the datapath that `host` uses.
     pub fn datapath(&self, host: Host) -> &'static str {
         match (self.datapaths, host) {
             (Datapaths::Portable, _) | (Datapaths::Mixed, Host::Gateway) => Provider::PORTABLE,
@@ -221,16 +223,16 @@ impl Setup {
         }
     }
 
-    /// Whether this node is a spare one, which may join later.
+    /// Whether a node starts outside the cluster.
     pub fn is_spare(&self, id: u16) -> bool {
         id > self.nodes
     }
 
-    /// Configuration of the clients, from which that of other processes differs only in its
-    /// datapath. Key and data are kept in `directory`.
+    /// Returns the clients' configuration, with the key and data in `directory`. Other processes
+    /// only differ in their datapath.
     ///
     /// # Panics
-    /// If the configuration is invalid.
+    /// Panics if the configuration is invalid.
     pub fn config(&self, directory: &Path) -> ClusterConfig {
         let mut config = ClusterConfig::local(usize::from(self.nodes), &LocalPorts::default());
         config.nodes = self.ids().map(|id| self.entry(id)).collect();
@@ -240,27 +242,31 @@ impl Setup {
         config.fan_out = self.fan_out;
         config.durability = Some(self.durability);
         config.aggregator.address = Address::new(address(Host::Aggregator), PORT);
-        config.gateway = self.gateway.then(|| GatewaySection {
-            address: Address::new(address(Host::Gateway), PORT),
-            ..GatewaySection::default()
-        });
+        if self.gateway {
+            config.gateway = Some(GatewaySection {
+                address: Address::new(address(Host::Gateway), PORT),
+                ..GatewaySection::default()
+            });
+        }
         config.threads = if self.two_threads {
             hovercraft_config::Threads::Two
         } else {
             hovercraft_config::Threads::One
         };
         config.client.direct_reads = self.direct_reads;
+
         config.interface = INTERFACE.to_owned();
         config.key_file = Some(directory.join(KEY_NAME));
         config.runtime_dir = Some(directory.join("run"));
         config.data_dir = Some(directory.join("data"));
         config.limits.log_entries_max = self.log_entries;
         config.limits.snapshot_bytes = self.snapshot_bytes;
+
         config.validate().expect("the configuration is valid");
         config
     }
 
-    /// The text of a configuration, with the names of the nodes in place of their first addresses.
+    /// Serializes `config`, replacing the nodes' initial addresses with their host names.
     pub fn with_names(&self, config: &ClusterConfig) -> String {
         let name = |text: String, host| {
             text.replace(
@@ -287,30 +293,40 @@ impl Setup {
     }
 }
 
+fn pick<T: Copy>(mut rng: impl Rng, choices: &[T]) -> T {
+    choices[rng.random_range(0..choices.len())]
+}
+
 impl std::fmt::Display for Setup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let fan_out = match self.fan_out {
             FanOut::Auto => "multicast",
             FanOut::Unicast => "unicast",
         };
+        let threads = if self.two_threads {
+            "two threads"
+        } else {
+            "one thread"
+        };
+        let gateway = if self.gateway {
+            " through a gateway"
+        } else {
+            ""
+        };
+        let direct_reads = if self.direct_reads {
+            ", direct reads"
+        } else {
+            ""
+        };
+
         write!(
             f,
-            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network \
-             {:?}, datapaths {:?}, durability {}, log of {} entries, snapshots every {} bytes; {} \
-             clients with {} operations in flight each{}",
+            "seed {}: {} nodes and {SPARES} spares with {threads}, mode {}, {fan_out}{gateway}, \
+             network {:?}, datapaths {:?}, durability {}, log of {} entries, snapshots every {} \
+             bytes; {} clients with {} operations in flight each{direct_reads}",
             self.seed,
             self.nodes,
-            if self.two_threads {
-                "two threads"
-            } else {
-                "one thread"
-            },
             self.mode.name(),
-            if self.gateway {
-                " through a gateway"
-            } else {
-                ""
-            },
             self.network,
             self.datapaths,
             self.durability.name(),
@@ -318,11 +334,6 @@ impl std::fmt::Display for Setup {
             self.snapshot_bytes,
             self.clients,
             self.in_flight,
-            if self.direct_reads {
-                ", direct reads"
-            } else {
-                ""
-            },
         )
     }
 }
@@ -332,7 +343,7 @@ impl std::fmt::Display for Setup {
 pub enum Host {
     /// A node.
     Node(u16),
-    /// The aggregator of mode `hovercraft++`.
+    /// The aggregator, in `hovercraft++` mode.
     Aggregator,
     /// The gateway.
     Gateway,
@@ -341,7 +352,7 @@ pub enum Host {
 }
 
 impl Host {
-    /// Name of its namespace.
+    /// Returns the name of the host's namespace.
     pub fn name(self) -> String {
         match self {
             Self::Node(id) => format!("n{id}"),
@@ -352,7 +363,7 @@ impl Host {
     }
 }
 
-/// First IP address of a host. A host that moves changes the third byte.
+/// Returns a host's initial IP address. Each move increments the third byte.
 pub fn address(host: Host) -> Ipv4Addr {
     match host {
         Host::Node(id) => {
@@ -364,7 +375,7 @@ pub fn address(host: Host) -> Ipv4Addr {
     }
 }
 
-/// IP address of the operator. No fault affects it.
+/// The operator's IP address, which no fault affects.
 pub const OPERATOR: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 #[cfg(test)]

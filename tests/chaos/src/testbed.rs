@@ -1,4 +1,4 @@
-//! The cluster under test, with the log and the report of the run.
+//! The cluster under test, together with the run's event log and report.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,7 +8,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::create_cluster;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_control::admin::Operator;
-use r2p2::Instant;
+use hovercraft_core::NodeId;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use super::group::Group;
@@ -19,10 +20,10 @@ use super::schedule::Target;
 use super::setup::{Host, KEY_NAME};
 use super::watch::Watch;
 
-/// Time limit for the nodes to start and to elect their first leader.
+/// How long the nodes may take to start and elect their first leader.
 const INIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What all parts of a run act on and report to.
+/// State shared by all parts of a run.
 pub(super) struct Testbed {
     pub(super) plan: Plan,
     pub(super) clock: Clock,
@@ -60,17 +61,17 @@ impl Testbed {
             report,
         };
 
-        testbed.note(&format!("{}", testbed.plan.setup));
+        testbed.log(&format!("{}", testbed.plan.setup));
         testbed.group.start_wanted(clock.now())?;
         if let Err(error) = testbed.operator.init(&named, &[], INIT_TIMEOUT) {
-            testbed.violation(format!("`cluster init` fails: {error}"));
+            testbed.violation(format!("`cluster init` failed: {error}"));
         }
         Ok(testbed)
     }
 
-    pub(super) fn note(&mut self, what: &str) {
+    pub(super) fn log(&mut self, message: &str) {
         let line = format!(
-            "{:10.3} {what}",
+            "{:10.3} {message}",
             self.clock.now().since(Instant::ZERO).as_secs_f64()
         );
         if self.plan.verbose {
@@ -79,12 +80,12 @@ impl Testbed {
         _ = writeln!(self.log, "{line}");
     }
 
-    pub(super) fn violation(&mut self, what: String) {
-        self.note(&format!("VIOLATION {what}"));
-        self.report.violations.push(what);
+    pub(super) fn violation(&mut self, message: String) {
+        self.log(&format!("VIOLATION {message}"));
+        self.report.violations.push(message);
     }
 
-    /// Resolves the target to a running node that is a member or about to become one.
+    /// Picks a running node for `target`.
     pub(super) fn resolve(&self, target: Target) -> Option<u16> {
         let running = self.group.running();
         let leader = || {
@@ -102,20 +103,24 @@ impl Testbed {
         }
     }
 
+    pub(super) fn address_of(&self, id: NodeId) -> Option<Address> {
+        let (_, address) = self.options.nodes.iter().find(|(node, _)| *node == id)?;
+        Some(*address)
+    }
+
     pub(super) fn is_durable(&self) -> bool {
         self.plan.setup.durability != Durability::Memory
     }
 
-    /// Records that this node has lost its state.
     pub(super) fn mark_as_lost(&mut self, id: u16) {
         let node = self.group.node(id);
         node.lost = Some(node.lost.unwrap_or(node.incarnation));
     }
 
-    /// Searches the nodes' logs for new leaders, snapshots and panics.
+    /// Scans new log lines for panics, leaders, installed snapshots and started nodes.
     pub(super) fn read_logs(&mut self) -> io::Result<()> {
         let now = self.clock.now();
-        let mut somebody_leads = false;
+        let mut saw_leader = false;
         for (host, line) in self.group.new_lines()? {
             let field = |name: &str| {
                 let rest = &line[line.find(name)? + name.len()..];
@@ -123,10 +128,14 @@ impl Testbed {
             };
             if line.contains("panicked at") {
                 self.violation(format!("{}: {line}", host.name()));
-            } else if let (Host::Node(id), true) = (host, line.contains("role=Leader")) {
-                somebody_leads = true;
-                if field("term=").is_some_and(|term: u64| self.report.leaders.lead(now, term, id)) {
-                    self.note(&format!("n{id} became the leader, which no fault explains"));
+            } else if let Host::Node(id) = host
+                && line.contains("role=Leader")
+            {
+                saw_leader = true;
+                if let Some(term) = field("term=")
+                    && self.report.leaders.record(now, term, id)
+                {
+                    self.log(&format!("n{id} became the leader, which no fault explains"));
                 }
             } else if line.contains("installed snapshot") {
                 self.report.snapshots_installed += 1;
@@ -136,8 +145,8 @@ impl Testbed {
                 process.has_started = true;
             }
         }
-        // The protocol permits only one leader per term.
-        if let (Some(term), true) = (self.report.leaders.disputed(), somebody_leads) {
+
+        if saw_leader && let Some(term) = self.report.leaders.disputed() {
             self.violation(format!("two nodes led in term {term}"));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Background thread that keeps the current membership and leader up to date.
+//! Polls the membership and leader in a background thread.
 
 use std::io;
 use std::sync::mpsc::{self, Sender};
@@ -10,10 +10,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::MembersReport;
 
-/// Interval between two queries.
-const WATCH: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Latest known members and leader.
 pub(super) struct Watch {
     known: Arc<Mutex<Option<MembersReport>>>,
     stop: Option<Sender<()>>,
@@ -25,11 +23,11 @@ impl Watch {
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
         let known = Arc::new(Mutex::new(None));
         let (stop, stopped) = mpsc::channel::<()>();
-        let write = Arc::clone(&known);
+        let shared = Arc::clone(&known);
         let thread = thread::spawn(move || {
-            while stopped.recv_timeout(WATCH) == Err(mpsc::RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(POLL_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
                 let report = operator.members(Duration::from_millis(500)).ok();
-                *write.lock().unwrap_or_else(PoisonError::into_inner) = report;
+                *shared.lock().unwrap_or_else(PoisonError::into_inner) = report;
             }
         });
         Ok(Self {
@@ -49,8 +47,10 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // Dropping the sender ends the thread.
+        // Dropping the sender stops the thread.
         self.stop = None;
-        _ = self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            _ = thread.join();
+        }
     }
 }

@@ -1,13 +1,12 @@
 //! Measures how many datagrams the simulator delivers per second on one core:
 //! `cargo bench -p hovercraft-lab --bench deliveries`.
 //!
-//! Time is the processor time of this process, so other load on the machine matters little. The
-//! argument is the number of deliveries per measurement in millions (default 1). Memory use is
-//! sampled after each tenth.
+//! It measures this process's CPU time, so other load on the machine matters little. The optional
+//! argument is the number of deliveries per measurement, in millions (default 1).
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the program reads its arguments and its memory usage"
+    reason = "the benchmark reads its arguments and memory usage"
 )]
 #![allow(missing_docs, reason = "a benchmark has no API")]
 
@@ -28,6 +27,7 @@ fn main() {
         .find_map(|argument| argument.parse::<f64>().ok())
         .unwrap_or(1.0);
     let deliveries = (millions * 1e6) as u64;
+
     println!(
         "{:<44} {:>14} {:>12}  resident MiB after each tenth",
         "", "deliveries", "per second"
@@ -50,20 +50,20 @@ fn main() {
 
 /// A simulation that delivers datagrams.
 trait Run {
-    /// Runs until the given number of tenths of all datagrams have been delivered. Returns the
-    /// number delivered since the start.
+    /// Runs until `tenth` tenths of the datagrams are delivered, and returns the total so far.
     fn run_to(&mut self, tenth: u64) -> u64;
 }
 
 fn measure(name: &str, run: &mut impl Run) {
-    let start = processor_time();
+    let start = cpu_time();
     let mut delivered = 0;
     let mut memory = Vec::new();
     for tenth in 1..=10 {
         delivered = run.run_to(tenth);
         memory.push(resident_mib().map_or("?".to_owned(), |mib| mib.to_string()));
     }
-    let seconds = (processor_time() - start).as_secs_f64();
+
+    let seconds = (cpu_time() - start).as_secs_f64();
     println!(
         "{name:<44} {delivered:>14} {:>12.0}  {}",
         delivered as f64 / seconds,
@@ -71,7 +71,7 @@ fn measure(name: &str, run: &mut impl Run) {
     );
 }
 
-/// Hosts that send every datagram on to the next host.
+/// Hosts that forward every datagram around a ring.
 struct Trivial {
     deliveries: u64,
     delivered: u64,
@@ -128,8 +128,8 @@ impl Run for Trivial {
     }
 }
 
-/// Two addresses outside any cluster that exchange datagrams. This measures everything that a world
-/// does with a datagram except for the cores.
+/// Two addresses outside the cluster that exchange datagrams, to measure the world's overhead
+/// without any core.
 struct Raw {
     deliveries: u64,
     world: World,
@@ -171,7 +171,7 @@ impl Run for Raw {
     }
 }
 
-/// A cluster under load. Each client always has `PIPELINE` operations in flight.
+/// A cluster whose clients each keep `PIPELINE` operations in flight.
 struct Cluster {
     deliveries: u64,
     world: World,
@@ -198,6 +198,7 @@ impl Cluster {
             clients: CLIENTS,
             submitted: 0,
         };
+
         for client in 0..cluster.clients {
             for _ in 0..PIPELINE {
                 cluster.submit(client);
@@ -206,7 +207,7 @@ impl Cluster {
         cluster
     }
 
-    /// Submits three writes, then a read, and so on.
+    /// Every fourth operation is a read.
     fn submit(&mut self, client: usize) {
         self.submitted += 1;
         let register = self.submitted % 1000;
@@ -237,20 +238,18 @@ impl Run for Cluster {
     }
 }
 
-/// Processor time that this process has used.
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: the pointer is to memory of the right size, and all zeroes are a valid value of that
-    // type.
+    // SAFETY: the pointer refers to a whole `rusage`, for which all zeroes is a valid value.
     let usage = unsafe {
         libc::getrusage(libc::RUSAGE_SELF, usage.as_mut_ptr());
         usage.assume_init()
     };
-    let of = |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
-    of(usage.ru_utime) + of(usage.ru_stime)
+    let duration =
+        |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
+    duration(usage.ru_utime) + duration(usage.ru_stime)
 }
 
-/// Resident memory of this process, if the system reports it.
 fn resident_mib() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;

@@ -5,19 +5,19 @@
 //! cargo bench -p hovercraft-lab --bench overload -- 200c,100us,x3 10000c,50ms
 //! ```
 //!
-//! The bench runs the real cores in virtual time; see [`lab::overload`]. Three nodes need 5 µs for
-//! each datagram and 10 µs for each batch. For each row it first finds the peak in a closed loop
-//! without congestion control. Then the clients offer a multiple of the peak, whether earlier
-//! operations have been answered or not. At last they offer half the peak until the cluster is back
-//! to normal. Clients have the defaults of real ones, with bundles and direct reads, unless their
-//! row is named `unbundled` or `ordered-reads`.
+//! Runs the real cores in virtual time (see [`lab::overload`]) on three nodes, which spend 5 µs per
+//! datagram and 10 µs per batch. Each row first finds the peak throughput in a closed loop without
+//! congestion control. The clients then offer a multiple of the peak in an open loop, and finally
+//! half the peak until the cluster recovers. They use the production defaults, including bundles
+//! and direct reads, except in the `unbundled` and `ordered-reads` rows.
 //!
-//! The name of a row has the number of clients, the service time, the time after which clients give
-//! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows
-//! that count for the goals in the last table.
+//! A row's name lists the number of clients, the service time, the client timeout and the load.
+//! Each argument selects the rows that contain all of its words. Rows marked `*` count towards the
+//! goals in the last table.
 //!
-//! Latencies begin at the first sending, and include operations that got no reply. Clients that
-//! give up after 10 s have a backlog to send, so their recovery counts for no goal.
+//! Latencies are measured from the first transmission, and include operations without a reply.
+//! Clients with a 10 s timeout build up a backlog, so their recovery time doesn't count towards a
+//! goal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,10 +33,9 @@ const MS: Duration = Duration::from_millis(1);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One trial.
 struct Row {
     name: String,
-    /// The part of the name that determines the peak.
+    /// Rows with the same `cluster` share one measurement of the peak.
     cluster: String,
     setup: Setup,
     load: f64,
@@ -44,7 +43,7 @@ struct Row {
 }
 
 impl Row {
-    /// Creates a row. `variant` names the changes that the caller makes to the setup.
+    /// `variant` names the changes that the caller makes to the setup.
     fn new(
         variant: &str,
         clients: usize,
@@ -71,18 +70,17 @@ fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for service_time in [US, 100 * US, MS] {
         for clients in [1, 4, 200, 10_000] {
-            for (timeout, load) in [SHORT_TIMEOUT, LONG_TIMEOUT]
-                .into_iter()
-                .flat_map(|at| [0.8, 1.5, 3.0, 10.0].map(|x| (at, x)))
-            {
-                let has_goals = clients >= 4 && (clients <= 200 || service_time == US);
-                rows.push(Row {
-                    has_goals,
-                    ..Row::new("writes", clients, service_time, timeout, load)
-                });
+            for timeout in [SHORT_TIMEOUT, LONG_TIMEOUT] {
+                for load in [0.8, 1.5, 3.0, 10.0] {
+                    rows.push(Row {
+                        has_goals: clients >= 4 && (clients <= 200 || service_time == US),
+                        ..Row::new("writes", clients, service_time, timeout, load)
+                    });
+                }
             }
         }
     }
+
     let mut add = |variant: &str, clients, service_time, timeout, change: &dyn Fn(&mut Setup)| {
         for load in [0.8, 3.0] {
             let mut row = Row::new(variant, clients, service_time, timeout, load);
@@ -100,7 +98,8 @@ fn rows() -> Vec<Row> {
             100 * US,
             SHORT_TIMEOUT,
             &|setup| {
-                (setup.class, setup.world.client.direct_reads) = (Class::Read, false);
+                setup.class = Class::Read;
+                setup.world.client.direct_reads = false;
             },
         );
         add("unbundled", clients, US, SHORT_TIMEOUT, &|setup| {
@@ -108,7 +107,8 @@ fn rows() -> Vec<Row> {
         });
         add("disk-5ms", clients, 100 * US, LONG_TIMEOUT, &|setup| {
             setup.world.node.durable = true;
-            (setup.world.disk.latency, setup.world.disk.jitter) = (5 * MS, Duration::ZERO);
+            setup.world.disk.latency = 5 * MS;
+            setup.world.disk.jitter = Duration::ZERO;
         });
         for (queue, queue_max) in [("queue-64kB", 64 << 10), ("queue-1MB", 1 << 20)] {
             for (length, len) in [("1kB", 1_000), ("32kB", 32_000)] {
@@ -118,8 +118,8 @@ fn rows() -> Vec<Row> {
                     US,
                     LONG_TIMEOUT,
                     &|setup| {
-                        (setup.world.network.bandwidth, setup.world.network.queue_max) =
-                            (Some(100_000_000), queue_max);
+                        setup.world.network.bandwidth = Some(100_000_000);
+                        setup.world.network.queue_max = queue_max;
                         setup.len = len;
                     },
                 );
@@ -132,6 +132,7 @@ fn rows() -> Vec<Row> {
             setup.follower_distance = 15 * MS
         });
     }
+
     add("uncontrolled", 200, 100 * US, SHORT_TIMEOUT, &|setup| {
         *setup = uncontrolled(setup)
     });
@@ -141,190 +142,197 @@ fn rows() -> Vec<Row> {
             in_flight_max: 256,
             ..GatewayConfig::default()
         });
-        (world.plain_clients, world.client.unicast_after) = (world.clients, AROUND_GATEWAY_AFTER);
+        world.plain_clients = world.clients;
+        world.client.unicast_after = AROUND_GATEWAY_AFTER;
         world.client.congestion_control = false;
         world.client.packet_max -= r2p2::FORWARDED_LEN;
     });
     rows
 }
 
-/// The closed loops of one cluster, which all of its rows share.
+/// Closed-loop results, shared by all rows of a cluster.
 struct Cluster {
     /// Highest goodput without congestion control, in operations per second.
     peak: f64,
     /// The same with congestion control.
     controlled_peak: f64,
-    /// Percent by which congestion control slows down a client with one operation in flight.
-    lone_client: f64,
+    /// How much congestion control slows down a client with one operation in flight, in percent.
+    single_client: f64,
 }
 
 impl Cluster {
     fn measure(setup: &Setup) -> Self {
         let before = uncontrolled(setup);
-        let lone_client = percent_worse(&setup.closed_loop(1), &before.closed_loop(1));
+        let single_client = percent_worse(&setup.closed_loop(1), &before.closed_loop(1));
         Self {
             peak: before.peak(),
             controlled_peak: setup.peak(),
-            lone_client,
+            single_client,
         }
     }
 }
 
-/// The open loops of one row.
+/// Open-loop results of one row.
 struct Results {
     trial: Trial,
-    /// The same load without congestion control, if it is below the peak.
+    /// The same load without congestion control. Only measured below the peak.
     uncontrolled: Option<Measurement>,
 }
 
-/// A figure with a goal, and its worst value so far.
+#[derive(Clone, Copy)]
+enum Limit {
+    AtLeast(f64),
+    AtMost(f64),
+}
+
+/// Extracts a figure from a row's results, if the row counts towards the goal.
+type Figure = fn(&Row, &Cluster, &Results) -> Option<f64>;
+
+struct Worst {
+    value: f64,
+    row: String,
+}
+
 struct Goal {
-    figure: &'static str,
-    limit: f64,
-    /// Whether the figure must be at least `limit`. Otherwise it must be at most that.
-    is_minimum: bool,
-    /// Returns the figure of a row, if the row counts for the goal.
-    of: fn(&Row, &Cluster, &Results) -> Option<f64>,
-    worst: Option<(f64, String)>,
+    name: &'static str,
+    limit: Limit,
+    figure: Figure,
+    worst: Option<Worst>,
 }
 
 impl Goal {
-    fn at_least(
-        figure: &'static str,
-        limit: f64,
-        of: fn(&Row, &Cluster, &Results) -> Option<f64>,
-    ) -> Self {
+    fn new(name: &'static str, limit: Limit, figure: Figure) -> Self {
         Self {
-            figure,
+            name,
             limit,
-            is_minimum: true,
-            of,
+            figure,
             worst: None,
         }
     }
 
-    fn at_most(
-        figure: &'static str,
-        limit: f64,
-        of: fn(&Row, &Cluster, &Results) -> Option<f64>,
-    ) -> Self {
-        Self {
-            is_minimum: false,
-            ..Self::at_least(figure, limit, of)
-        }
-    }
-
     fn is_worse(&self, value: f64, than: f64) -> bool {
-        if self.is_minimum {
-            value < than
-        } else {
-            value > than
+        match self.limit {
+            Limit::AtLeast(_) => value < than,
+            Limit::AtMost(_) => value > than,
         }
     }
 
-    fn note(&mut self, row: &Row, cluster: &Cluster, results: &Results) {
-        if let Some(value) = (self.of)(row, cluster, results)
-            && self
-                .worst
-                .as_ref()
-                .is_none_or(|(worst, _)| self.is_worse(value, *worst))
+    fn record(&mut self, row: &Row, cluster: &Cluster, results: &Results) {
+        let Some(value) = (self.figure)(row, cluster, results) else {
+            return;
+        };
+        if self
+            .worst
+            .as_ref()
+            .is_none_or(|worst| self.is_worse(value, worst.value))
         {
-            self.worst = Some((value, row.name.clone()));
+            let row = row.name.clone();
+            self.worst = Some(Worst { value, row });
         }
     }
 
     fn print(&self) {
-        let Some((worst, row)) = &self.worst else {
+        let Some(Worst { value, row }) = &self.worst else {
             return;
         };
-        let goal = format!(
-            "{} {}",
-            if self.is_minimum {
-                "at least"
-            } else {
-                "at most"
-            },
-            self.limit
-        );
-        let verdict = if self.is_worse(*worst, self.limit) {
+
+        let (bound, limit) = match self.limit {
+            Limit::AtLeast(limit) => ("at least", limit),
+            Limit::AtMost(limit) => ("at most", limit),
+        };
+        let goal = format!("{bound} {limit}");
+        let verdict = if self.is_worse(*value, limit) {
             "MISSED"
         } else {
             "met"
         };
         println!(
-            "{:<52} {goal:<13} {worst:>8.2}  {verdict:<6}  {row}",
-            self.figure
+            "{:<52} {goal:<13} {value:>8.2}  {verdict:<6}  {row}",
+            self.name
         );
     }
 }
 
 fn goals() -> Vec<Goal> {
     vec![
-        Goal::at_least(
+        Goal::new(
             "goodput under overload, % of the peak",
-            90.0,
+            Limit::AtLeast(90.0),
             |row, cluster, results| {
-                (row.load > 1.0).then(|| 100.0 * results.trial.loaded.goodput() / cluster.peak)
+                if row.load <= 1.0 {
+                    return None;
+                }
+                Some(100.0 * results.trial.loaded.goodput() / cluster.peak)
             },
         ),
-        Goal::at_least(
+        Goal::new(
             "the peak with congestion control, % of that without",
-            95.0,
+            Limit::AtLeast(95.0),
             |_, cluster, _| Some(100.0 * cluster.controlled_peak / cluster.peak),
         ),
-        Goal::at_most(
+        Goal::new(
             "p99 at 3 times, 200 clients, up to 100 µs, in ms",
-            millis(5 * TARGET_DELAY),
+            Limit::AtMost(millis(5 * TARGET_DELAY)),
             |row, _, results| {
-                let counts = row.load == 3.0
+                let applies = row.load == 3.0
                     && row.setup.world.clients == 200
                     && row.setup.service_time <= 100 * US;
-                counts.then(|| millis(results.trial.loaded.latency(0.99)))
+                if !applies {
+                    return None;
+                }
+                Some(millis(results.trial.loaded.latency(0.99)))
             },
         ),
-        Goal::at_least(
+        Goal::new(
             "Jain's fairness among 200 clients",
-            0.9,
+            Limit::AtLeast(0.9),
             |row, _, results| {
-                (row.setup.world.clients == 200).then(|| results.trial.loaded.fairness())
+                if row.setup.world.clients != 200 {
+                    return None;
+                }
+                Some(results.trial.loaded.fairness())
             },
         ),
-        Goal::at_most("back to normal, in s", 2.0, |row, _, results| {
-            let seconds = results
-                .trial
-                .recovery
-                .map_or(f64::INFINITY, |time| time.as_secs_f64());
-            (row.setup.world.client.timeout == SHORT_TIMEOUT).then_some(seconds)
-        }),
-        Goal::at_most(
+        Goal::new(
+            "back to normal, in s",
+            Limit::AtMost(2.0),
+            |row, _, results| {
+                if row.setup.world.client.timeout != SHORT_TIMEOUT {
+                    return None;
+                }
+                let recovery = results.trial.recovery;
+                Some(recovery.map_or(f64::INFINITY, |time| time.as_secs_f64()))
+            },
+        ),
+        Goal::new(
             "throughput and p50 at 80 % load, % worse",
-            3.0,
+            Limit::AtMost(3.0),
             |_, _, results| {
-                Some(percent_worse(
-                    &results.trial.loaded,
-                    results.uncontrolled.as_ref()?,
-                ))
+                let uncontrolled = results.uncontrolled.as_ref()?;
+                Some(percent_worse(&results.trial.loaded, uncontrolled))
             },
         ),
-        Goal::at_most(
-            "throughput and p50 of a lone client, % worse",
-            3.0,
-            |_, cluster, _| Some(cluster.lone_client),
+        Goal::new(
+            "throughput and p50 of a single client, % worse",
+            Limit::AtMost(3.0),
+            |_, cluster, _| Some(cluster.single_client),
         ),
-        Goal::at_most("elections and expired sessions", 0.0, |_, _, results| {
-            Some((results.trial.elections + results.trial.expired_sessions) as f64)
-        }),
+        Goal::new(
+            "elections and expired sessions",
+            Limit::AtMost(0.0),
+            |_, _, results| Some((results.trial.elections + results.trial.expired_sessions) as f64),
+        ),
     ]
 }
 
-/// Returns the same setup without congestion control in the clients.
+/// Returns `setup` with congestion control disabled.
 fn uncontrolled(setup: &Setup) -> Setup {
     let mut setup = setup.clone();
     setup.world.client.congestion_control = false;
     setup
 }
 
-/// Returns by how many percent the goodput or the median latency is worse than in `before`.
+/// Returns the larger of the regressions in goodput and median latency, in percent.
 fn percent_worse(after: &Measurement, before: &Measurement) -> f64 {
     let slower = after.latency(0.5).div_duration_f64(before.latency(0.5)) - 1.0;
     100.0 * slower.max(1.0 - after.goodput() / before.goodput())
@@ -369,44 +377,51 @@ fn main() {
         .skip(1)
         .filter(|argument| !argument.starts_with("--"))
         .collect();
+
     let is_wanted = |name: &str| {
         let has_all = |words: &String| {
             words
                 .split([',', ' '])
-                .all(|word| name.split(' ').any(|own| own == word))
+                .all(|word| name.split(' ').any(|part| part == word))
         };
         wanted.is_empty() || wanted.iter().any(has_all)
     };
+
     let mut goals = goals();
     let mut clusters = BTreeMap::new();
     println!(
         "{:<46}  peak/s  goodput   p50 ms   p99 ms  Jain recovery  terms expired  outcomes",
         ""
     );
+
     for row in rows().iter().filter(|row| is_wanted(&row.name)) {
         let cluster = clusters
             .entry(row.cluster.clone())
             .or_insert_with(|| Cluster::measure(&row.setup));
         let trial = row.setup.trial(cluster.peak, row.load);
         print(row, cluster.peak, &trial);
-        if row.has_goals {
-            let uncontrolled = (row.load < 1.0).then(|| {
-                uncontrolled(&row.setup)
-                    .trial(cluster.peak, row.load)
-                    .loaded
-            });
-            let results = Results {
-                trial,
-                uncontrolled,
-            };
-            goals
-                .iter_mut()
-                .for_each(|goal| goal.note(row, cluster, &results));
+        if !row.has_goals {
+            continue;
+        }
+
+        let mut results = Results {
+            trial,
+            uncontrolled: None,
+        };
+        if row.load < 1.0 {
+            let baseline = uncontrolled(&row.setup).trial(cluster.peak, row.load);
+            results.uncontrolled = Some(baseline.loaded);
+        }
+        for goal in &mut goals {
+            goal.record(row, cluster, &results);
         }
     }
+
     println!(
         "\n{:<52} {:<13} {:>8}  {:<6}  in row",
         "figure", "goal", "worst", ""
     );
-    goals.iter().for_each(Goal::print);
+    for goal in &goals {
+        goal.print();
+    }
 }

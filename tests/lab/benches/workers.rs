@@ -1,16 +1,17 @@
-//! Long and short operations on a node with 8 cores, in virtual time, beside queueing theory.
+//! Simulates long and short operations on an 8-core node, and compares the results with queueing
+//! theory.
 //!
 //! ```text
 //! cargo bench -p hovercraft-lab --features cli --bench workers
 //! ```
 //!
-//! It first measures the costs of dispatch and hand-over on this machine, and the model charges
-//! them. The argument `recorded` selects those of docs/reference/performance/models.md instead. An
-//! argument that ends in `.svg` is the path of a chart.
+//! The model uses dispatch and handoff costs measured on this machine, or, with the `recorded`
+//! argument, those in docs/reference/performance/models.md. An argument ending in `.svg` is the
+//! path to write a chart to.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the program reads its arguments, times real threads and writes a chart"
+    reason = "the benchmark reads its arguments, times real threads and writes a chart"
 )]
 
 use std::time::Duration;
@@ -25,10 +26,10 @@ use r2p2_udp::Clock;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// The network thread and the apply thread have the other two cores.
+/// The network and apply threads use the other two cores.
 const WORKERS: usize = 6;
 const OPERATIONS: usize = 20_000;
-/// Number of operations in one measurement of a cost.
+/// Operations per cost measurement.
 const SAMPLE: usize = 4000;
 const SHORT: Duration = Duration::from_micros(1);
 const LONG: Duration = Duration::from_millis(1);
@@ -40,6 +41,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     } else {
         measure_costs()
     };
+
+    print_throughputs(costs);
+    let lines = print_latencies(costs);
+
+    if let Some(path) = std::env::args().find(|word| word.ends_with(".svg")) {
+        let labels = Labels {
+            title: "99 % of 1 µs and 1 % of 1 ms, in virtual time",
+            x: "operations per second",
+            y: "p99 of the short operations, µs",
+        };
+        std::fs::write(path, chart::lines(labels, &lines, None)?)?;
+    }
+    Ok(())
+}
+
+fn print_throughputs(costs: Costs) {
     println!("{costs:?}\n\n| writes | partitions | one thread, 1/s | 8 cores, 1/s | gain |");
     for (us, partitions) in [
         (1, 64),
@@ -58,6 +75,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             all / one
         );
     }
+}
+
+/// Prints the p99 latency of the short operations, and returns the same data for a chart.
+fn print_latencies(costs: Costs) -> [Line; 6] {
     let names = [
         "no long ones",
         "one thread",
@@ -70,6 +91,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         name: name.to_owned(),
         points: Vec::new(),
     });
+
     println!(
         "\np99 of the short operations in µs\n| operations/s | {} |",
         names.join(" | ")
@@ -89,53 +111,43 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "| {rate} | {} |",
             row.map(|us| format!("{us:.0}")).join(" | ")
         );
-        lines
-            .iter_mut()
-            .zip(row)
-            .for_each(|(line, us)| line.points.push((rate, us)));
+        for (line, us) in lines.iter_mut().zip(row) {
+            line.points.push((rate, us));
+        }
     }
-    if let Some(path) = std::env::args().find(|word| word.ends_with(".svg")) {
-        let title = "99 % of 1 µs and 1 % of 1 ms, in virtual time";
-        let labels = Labels {
-            title,
-            x: "operations per second",
-            y: "p99 of the short operations, µs",
-        };
-        std::fs::write(path, chart::lines(labels, &lines, None)?)?;
-    }
-    Ok(())
+    lines
 }
 
 fn throughput(model: Model, us: u64, partitions: u8, count: usize) -> f64 {
     let cost = Duration::from_micros(us);
-    let draw = |rng: &mut SmallRng| Operation {
+    let generate = |rng: &mut SmallRng| Operation {
         class: Class::Write,
         partition: rng.random_range(0..partitions),
         cost,
     };
-    model.run(1, Load::Saturated, count, draw).rate
+    model.run(1, Load::Saturated, count, generate).rate
 }
 
-/// Median of five rounds, in µs.
+/// Returns the median p99 of five rounds, in µs.
 fn short_p99(model: Model, rate: f64, class: Class, share: f64) -> f64 {
-    let draw = |rng: &mut SmallRng| Operation {
+    let generate = |rng: &mut SmallRng| Operation {
         class,
         partition: rng.random(),
         cost: if rng.random_bool(share) { LONG } else { SHORT },
     };
     let round = |seed| {
         model
-            .run(seed, Load::Open(rate), OPERATIONS, draw)
+            .run(seed, Load::Open(rate), OPERATIONS, generate)
             .p99(SHORT)
             .unwrap_or_default()
     };
     median(&[1, 2, 3, 4, 5].map(|seed| round(seed).as_secs_f64() * 1e6))
 }
 
-/// The p99 of the waiting time in an M/G/1 queue with first come, first served, in µs.
+/// Returns the p99 waiting time of a FIFO M/G/1 queue, in µs.
 ///
-/// It solves the Pollaczek-Khinchine equation W(t) = 1 - ρ + λ ∫ W(t - x) P(S > x) dx in steps of 1
-/// µs. The short service time counts as one step.
+/// Solves the Pollaczek-Khinchine equation W(t) = 1 - ρ + λ ∫ W(t - x) P(S > x) dx in steps of 1
+/// µs, counting the short service time as one step.
 fn wait_p99(rate: f64, costs: Costs) -> f64 {
     let short_load = rate * (SHORT + costs.entry).as_secs_f64();
     let long_steps = (LONG - SHORT).as_micros() as usize;
@@ -144,14 +156,12 @@ fn wait_p99(rate: f64, costs: Costs) -> f64 {
     if idle <= 0.0 {
         return f64::NAN;
     }
+
     let mut distribution = vec![idle];
     let mut recent = 0.0;
     while let Some(&last) = distribution.last().filter(|last| **last < 0.99) {
-        recent += last
-            - distribution
-                .len()
-                .checked_sub(long_steps + 1)
-                .map_or(0.0, |old| distribution[old]);
+        let oldest = distribution.len().checked_sub(long_steps + 1);
+        recent += last - oldest.map_or(0.0, |index| distribution[index]);
         distribution.push(idle + short_load * last + long_per_step * recent);
     }
     (distribution.len() - 1) as f64
@@ -160,20 +170,15 @@ fn wait_p99(rate: f64, costs: Costs) -> f64 {
 fn measure_costs() -> Costs {
     // These times include the model's own work, so they are upper bounds.
     let per_write = |workers| {
-        least_time(|| {
-            _ = throughput(
-                Model {
-                    workers,
-                    costs: Costs::RECORDED,
-                },
-                10,
-                64,
-                SAMPLE,
-            )
-        })
+        let model = Model {
+            workers,
+            costs: Costs::RECORDED,
+        };
+        best_cpu_time(|| _ = throughput(model, 10, 64, SAMPLE))
     };
     let entry = per_write(0);
     let scheduled = per_write(WORKERS);
+
     let queue = JobQueue::default();
     let clock = Clock::new();
     std::thread::scope(|scope| {
@@ -182,6 +187,7 @@ fn measure_costs() -> Costs {
                 _ = queue.finish(clock.now());
             }
         });
+
         let mut finished = Vec::new();
         let mut calls = Vec::new();
         let mut delays = Vec::new();
@@ -190,7 +196,7 @@ fn measure_costs() -> Costs {
             let start = clock.now();
             queue.push(start);
             calls.push((own_time() - before).as_secs_f64());
-            // The worker is asleep again after this time.
+            // Wait until the worker is asleep again.
             while finished.is_empty() || clock.now().since(start) < Duration::from_micros(200) {
                 std::thread::yield_now();
                 queue.collect(&mut finished);
@@ -201,28 +207,29 @@ fn measure_costs() -> Costs {
                     .map(|woken| woken.since(start).as_secs_f64()),
             );
         }
-        let busy = least_time(|| {
+
+        let busy = best_cpu_time(|| {
             for _ in 0..SAMPLE {
                 queue.push(clock.now());
                 queue.collect(&mut finished);
             }
         });
         queue.close();
-        let [wake_call, wake_delay] =
-            [calls, delays].map(|times| Duration::from_secs_f64(median(&times)));
+
         Costs {
             entry,
             dispatch: scheduled.saturating_sub(entry),
             queue: busy,
-            wake_call,
-            wake_delay,
+            wake_call: Duration::from_secs_f64(median(&calls)),
+            wake_delay: Duration::from_secs_f64(median(&delays)),
         }
     })
 }
 
-/// Processor time for each of [`SAMPLE`] operations, in the best of many runs. Other virtual
-/// machines on the same host can double it for a second.
-fn least_time(mut run: impl FnMut()) -> Duration {
+/// Returns the CPU time per operation, where `run` performs [`SAMPLE`] of them.
+///
+/// Uses the best of many runs, because other VMs on the host can double the time for a second.
+fn best_cpu_time(mut run: impl FnMut()) -> Duration {
     let time = |_| {
         let before = own_time();
         run();

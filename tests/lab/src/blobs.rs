@@ -1,10 +1,10 @@
-//! A typed service with one table, for tests of the quota.
+//! A typed service with one table, for quota tests.
 
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// Stores texts by number. Every reply is the number of rows.
+/// Stores strings by number, and replies to every request with the row count.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Blobs(Table<u32, String>);
 
@@ -15,9 +15,9 @@ pub enum Request {
     Put(u32, String),
     /// Deletes a row.
     Delete(u32),
-    /// Replaces the table by an empty one.
+    /// Replaces the table with an empty one.
     Clear,
-    /// Only reads.
+    /// Changes nothing.
     Count,
 }
 

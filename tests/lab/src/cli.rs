@@ -1,4 +1,4 @@
-//! The `lab` binary: everything that `hovercraft` has, plus the project's own swarm and benchmarks.
+//! The `lab` binary: `hovercraft` plus the project's own swarm and benchmarks.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,7 @@ use hovercraft::internal::ProgramExt;
 use crate::bench::aging::Jobs;
 use crate::{bench, swarm};
 
-/// The cargo alias that runs this build. The help and the replay commands start with it.
+/// The cargo alias that runs this build, as shown in help and replay commands.
 pub const NAME: &str = if cfg!(feature = "mutations") {
     "cargo lab-mutations"
 } else {
@@ -22,7 +22,7 @@ Without --app, `sim` simulates a test service that exercises the whole protocol.
                      measures the machine, other systems, long runs, large states and the \
                      experiments of the paper.";
 
-/// Runs the command that the arguments of this process name.
+/// Runs the command given in this process's arguments.
 pub fn main() -> ExitCode {
     hovercraft_cli::program(NAME)
         .about(ABOUT)

@@ -1,18 +1,19 @@
-//! Fuzzing by mutation of valid input. Random bytes are rejected by the first check, but a valid
-//! packet or file with one changed number gets much further.
+//! Mutation-based fuzzing. Random bytes fail the first check, but a valid packet or file with one
+//! number changed gets much further.
 
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Returns a copy of a packet or file with one to three random mutations. `other` is a second valid
-/// input, from which a mutation may take the tail.
+/// Returns a copy of a packet or file with one to three random mutations, which may splice in the
+/// tail of `other`, a second valid input.
 pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
     let mut bytes = packet.to_vec();
     for _ in 0..rng.random_range(1..=3) {
         if bytes.is_empty() {
             break;
         }
+
         let at = rng.random_range(0..bytes.len());
         match rng.random_range(0..12) {
             0 => bytes[at] ^= 1 << rng.random_range(0..8),
@@ -26,11 +27,10 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[at..]);
             }
-            // The numbers of internal messages lie at multiples of 8 behind the header, or 4 or 2
-            // off.
+            // In internal messages, numbers are 8-byte aligned after the header, or off by 2 or 4.
             5..=10 if bytes.len() >= 32 => {
-                let place = at / 8 * 8 + [0, 0, 2, 4, at % 8][rng.random_range(0..5)];
-                let Some(number) = bytes.get_mut(place..place + 8) else {
+                let offset = at / 8 * 8 + [0, 0, 2, 4, at % 8][rng.random_range(0..5)];
+                let Some(number) = bytes.get_mut(offset..offset + 8) else {
                     continue;
                 };
                 let old = u64::from_be_bytes(std::array::from_fn(|i| number[i]));
@@ -48,7 +48,7 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
                 };
                 number.copy_from_slice(&new.to_be_bytes());
             }
-            // The kind of an internal message.
+            // Change the kind of an internal message.
             _ if bytes.len() > 9 && bytes[2] >> 4 == 7 => bytes[9] = rng.random_range(0..32),
             _ if bytes.len() > 2 => bytes[2] = rng.random(),
             _ => {}
@@ -57,11 +57,12 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// Calls `run` with `count` consecutive seeds, starting at the environment variable `FUZZ_SEED`
-/// (default 1). If `FUZZ_SECONDS` is set, runs seeds for that long instead.
+/// Calls `run` with `count` consecutive seeds, starting from `$FUZZ_SEED` (default 1).
+///
+/// If `FUZZ_SECONDS` is set, keeps going for that long instead.
 ///
 /// # Panics
-/// If `run` has panicked for any seed. The message names the seeds, at most ten.
+/// Panics if `run` does for any seed, listing up to ten of them.
 #[allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -77,18 +78,21 @@ pub fn with_seeds(count: u64, mut run: impl FnMut(u64)) {
     };
     let seconds = number("FUZZ_SECONDS");
     let first = number("FUZZ_SEED").unwrap_or(1);
+
     let start = std::time::Instant::now();
-    let is_due = |seed: &u64| {
-        seconds.map_or(*seed < first + count, |seconds| {
-            start.elapsed().as_secs() < seconds
-        })
-    };
-    let fails = |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err();
-    let failed: Vec<u64> = (first..)
-        .take_while(is_due)
-        .filter(fails)
-        .take(10)
-        .collect();
+    let mut failed = Vec::new();
+    for seed in first.. {
+        let is_done = match seconds {
+            Some(seconds) => start.elapsed().as_secs() >= seconds,
+            None => seed >= first + count,
+        };
+        if is_done || failed.len() == 10 {
+            break;
+        }
+        if catch_unwind(AssertUnwindSafe(|| run(seed))).is_err() {
+            failed.push(seed);
+        }
+    }
     assert!(
         failed.is_empty(),
         "to repeat a failure, set FUZZ_SEED to one of {failed:?}"

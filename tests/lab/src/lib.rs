@@ -1,8 +1,9 @@
-//! Tools that only this project uses: its swarm (randomized simulation runs), the harness for its
-//! scripted scenarios, and the benchmarks that produce its published figures. No published crate
-//! depends on them. `cargo lab` runs the swarm and the benchmarks.
+//! Internal tools of the HovercRaft project: its swarm of randomized simulations, the harness for
+//! scripted scenarios, and the benchmarks behind the published figures.
 //!
-//! All modules except those of the `cli` feature are as deterministic as the simulator.
+//! `cargo lab` runs the swarm and the benchmarks. No published crate depends on this one.
+//!
+//! Everything outside the `cli` feature is as deterministic as the simulator.
 
 #![deny(unsafe_code)]
 

@@ -1,25 +1,21 @@
-//! The bounds of a search, and the mutants.
+//! Search bounds and mutants.
 
 use crate::log::Membership;
 use crate::nodes::NodeSet;
 
-/// The cluster and the bounds of one search. Restarts, losses and delays are never bounded.
+/// The cluster and bounds of one search. Restarts, losses and delays are unbounded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Config {
-    /// The first voters. `n1` leads them in term 1.
+    /// The initial voters, led by `n1` in term 1.
     pub(crate) old_voters: NodeSet,
-    /// The voters after the membership change; the same for no change. Joining nodes start as
-    /// learners.
+    /// The voters after the membership change, if they differ. New nodes start as learners.
     pub(crate) new_voters: NodeSet,
-    /// The number of terms that have a leader, the first included.
+    /// Number of terms with a leader, including the first.
     pub(crate) terms: u8,
-    /// The number of entries besides membership entries and the first entry of each term.
+    /// Number of entries, not counting membership changes and each term's first entry.
     pub(crate) writes: u8,
-    /// Whether clients read.
     pub(crate) reads: bool,
-    /// When nodes persist what they write.
     pub(crate) disks: Disks,
-    /// The rule to break, if any.
     pub(crate) mutant: Option<Mutant>,
 }
 
@@ -28,16 +24,16 @@ pub(crate) struct Config {
 pub(crate) enum Disks {
     /// At any later time, or never if they restart first.
     Slow,
-    /// In the same step. This leaves far fewer states, and so allows more nodes and terms.
+    /// In the same step. The much smaller state space allows more nodes and terms.
     Instant,
 }
 
 /// A broken rule, for which the search must find a counterexample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutant {
-    /// The textbook's read index: the leader's commit index, once it has committed in its term.
+    /// The textbook read index: the leader's commit index, once it has committed in its term.
     CommitIndexAsReadIndex,
-    /// Acknowledgements that were sent before the read arrived confirm it.
+    /// Acknowledgements sent before a read arrived may confirm it.
     RoundBeforeRead,
     /// The leader releases the read index without waiting for a quorum.
     ReleaseBeforeQuorum,
@@ -45,13 +41,13 @@ pub(crate) enum Mutant {
     HalfOfJointConfirms,
     /// In a joint membership, a majority of the new voters commits.
     HalfOfJointCommits,
-    /// The leader counts and states the entries that it has written, not those it has persisted.
+    /// The leader counts and advertises entries before it has persisted them.
     LeaderCountsUnpersisted,
     /// A follower acknowledges and counts entries before it has persisted them.
     FollowerCountsUnpersisted,
     /// A follower commits early with any number of voters.
     EarlyCommitWithAnyVoters,
-    /// A follower commits early at an entry of an earlier term (figure 8 of the Raft paper).
+    /// A follower commits early on an entry from an earlier term (figure 8 of the Raft paper).
     EarlyCommitOfEarlierTerm,
 }
 
@@ -85,7 +81,7 @@ impl Config {
         }
     }
 
-    /// Returns `membership`, or only its new half if it is joint and this search has `mutant`.
+    /// Returns `membership`, reduced to its new half if it's joint and `mutant` is active.
     pub(crate) fn halved_by(&self, mutant: Mutant, membership: Membership) -> Membership {
         if self.has(mutant) && membership == Membership::Joint {
             Membership::New

@@ -1,8 +1,8 @@
 //! A model of the replication protocol, checked exhaustively within small bounds.
 //!
 //! `docs/internals/model.md` explains the abstraction, and lists the bounds and the verified rules.
-//! Start reading at `state.rs`, which has elections, replication and commits. `read.rs` adds reads
-//! without a log entry, which are designed but not implemented yet.
+//! Start with `state.rs`, which covers elections, replication and commits. `read.rs` adds direct
+//! reads.
 
 #![cfg(test)]
 

@@ -11,7 +11,7 @@ pub(crate) type Index = u8;
 
 const ENTRIES_MAX: usize = 8;
 
-/// The stages of the one membership change. [`Config`](crate::Config) names their voters.
+/// The stages of the single membership change. [`Config`](crate::Config) defines their voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Hash)]
 pub(crate) enum Membership {
     #[default]
@@ -20,11 +20,11 @@ pub(crate) enum Membership {
     New,
 }
 
-/// An entry. Index and term identify it, so it needs no content, and every entry counts as a write.
+/// Index and term identify an entry, so it needs no content. Every entry counts as a write.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Entry {
     pub(crate) term: Term,
-    /// The membership from this entry on. A membership entry is one that changes this field.
+    /// The membership from this entry on. A membership entry is any that changes it.
     pub(crate) membership: Membership,
 }
 
@@ -36,7 +36,7 @@ impl Log {
         self.0.len() as Index
     }
 
-    /// The entry at `index`. Index 0 has term 0 and the old membership.
+    /// Index 0 has term 0 and the old membership.
     pub(crate) fn at(&self, index: Index) -> Entry {
         if index == 0 {
             Entry::default()
@@ -45,18 +45,18 @@ impl Log {
         }
     }
 
-    /// The latest membership. A node counts by it, whether it is committed or not.
+    /// The latest membership, which a node uses whether it's committed or not.
     pub(crate) fn membership(&self) -> Membership {
         self.at(self.last_index()).membership
     }
 
-    /// Raft's condition for a vote.
+    /// Raft's up-to-date check for votes.
     pub(crate) fn is_as_recent_as(&self, other: &Self) -> bool {
         let end = |log: &Self| (log.at(log.last_index()).term, log.last_index());
         end(self) >= end(other)
     }
 
-    /// The last index up to which both logs are equal.
+    /// The length of the common prefix.
     pub(crate) fn shared_with(&self, other: &Self) -> Index {
         self.0
             .iter()
@@ -79,7 +79,7 @@ impl Log {
     }
 }
 
-/// Shows the term of each entry, and the membership unless it is the old one: `[1 1:Joint 2:New]`.
+/// Prints each entry's term, and its membership unless that's the old one: `[1 1:Joint 2:New]`.
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |entry: &Entry| match entry.membership {

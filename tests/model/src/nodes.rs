@@ -4,7 +4,7 @@ use std::fmt;
 
 pub(crate) const NODES_MAX: usize = 5;
 
-/// A node. The default is the first one, which traces call `n1`.
+/// Defaults to the first node, `n1`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct NodeId(u8);
 
@@ -20,7 +20,6 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A set of nodes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct NodeSet(u8);
 

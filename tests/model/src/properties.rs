@@ -1,4 +1,4 @@
-//! The invariants, and the situations that a search must reach to be meaningful.
+//! The invariants, and the situations that a search must reach so that it isn't vacuous.
 
 use stateright::{Model, Property};
 
@@ -8,10 +8,10 @@ use crate::nodes::NodeId;
 use crate::read::{Phase, Read};
 use crate::state::{Action, State};
 
-/// The latest leader has every entry that any node has ever committed, at the same index.
+/// The latest leader has every entry that any node ever committed, at the same index.
 pub(crate) const WRITES_STAY: &str = "acknowledged writes stay";
 
-/// A read sees all that was acknowledged, or shown to another read, before it started.
+/// A read sees everything that was acknowledged, or seen by another read, before it started.
 pub(crate) const READS_ARE_FRESH: &str = "reads are fresh";
 
 impl Model for Config {
@@ -102,7 +102,7 @@ fn reads_are_fresh(config: &Config, state: &State) -> bool {
     !any_answer(config, state, |read, _, applied| applied < read.must_see)
 }
 
-/// Whether some node can answer the read from a state for which `condition` holds.
+/// Whether any node can answer the read from a state that satisfies `condition`.
 fn any_answer(
     config: &Config,
     state: &State,

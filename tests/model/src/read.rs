@@ -1,8 +1,7 @@
-//! Reads without a log entry. **The nodes do not implement these yet**; they will follow this file.
+//! Direct reads, which need no log entry.
 //!
-//! One read stands for all, because reads do not affect each other. It starts at the latest
-//! possible moment, when it reaches the leader, from a client or in a follower's query. Any node
-//! may answer it.
+//! Reads don't affect each other, so one stands for all. It starts as late as possible: when it
+//! reaches the leader, from a client or in a follower's query. Any node may answer it.
 
 use crate::config::{Config, Mutant};
 use crate::log::{Index, Term};
@@ -21,7 +20,7 @@ pub(crate) struct Read {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
-    /// The leader's round is under way, and these nodes have acknowledged it.
+    /// The leader's confirmation round is in progress, and these nodes have acknowledged it.
     Confirming(NodeSet),
     /// The leader has used the index, or sent it to the follower that asked.
     Released,
@@ -30,10 +29,10 @@ pub(crate) enum Phase {
 /// One step of a read.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum ReadAction {
-    /// A leader notes the read index, and then starts a round.
+    /// A leader records the read index, and then starts a round.
     Start { leader: NodeId },
-    /// A node acknowledges the round directly to the leader. It needs no entry and no sync for
-    /// that.
+    /// A node acknowledges the round directly to the leader, which needs neither an entry nor a
+    /// sync.
     Confirm { follower: NodeId, term: Term },
     /// The leader has counted a quorum, and releases the read index.
     Release,
@@ -61,8 +60,7 @@ impl Read {
                     }
                 }
 
-                // The leader counts by its latest membership, which may have changed during the
-                // round.
+                // The leader uses its latest membership, which may have changed during the round.
                 let membership = config.halved_by(
                     Mutant::HalfOfJointConfirms,
                     state.sent(term).log.membership(),
@@ -124,24 +122,23 @@ impl Read {
         }
     }
 
-    /// Whether the leader has lost its office during the round. The read must then start again.
+    /// Whether the leader was deposed during the round, so that the read has to start over.
     pub(crate) fn is_abandoned(&self, state: &State) -> bool {
         let leader = state.node(state.sent(self.term).leader);
         self.phase != Phase::Released && !(leader.is_leader && leader.term == self.term)
     }
 
-    /// The oldest state from which the node `id` can answer, as the index of its last applied
-    /// entry.
+    /// The lowest applied index at which node `id` can answer.
     ///
-    /// The node answers once it has applied the read index, whichever entry is there by then, or
-    /// any entry of a later term. Without the second case, the read would wait forever if the next
-    /// leader has a shorter log and no writes.
+    /// A node answers once it has applied the read index, whichever entry is there by then, or any
+    /// entry from a later term. Without the latter, the read would wait forever if the next leader
+    /// has a shorter log and no writes.
     pub(crate) fn oldest_answer(&self, id: NodeId, state: &State) -> Option<Index> {
         if self.phase != Phase::Released {
             return None;
         }
 
-        // The node may have learned of any commit, but applies only what it has persisted.
+        // The node may have learned of any commit, but only applies what it has persisted.
         let node = state.node(id);
         let applicable = node
             .persisted()

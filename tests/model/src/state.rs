@@ -11,16 +11,16 @@ use crate::read::{Read, ReadAction};
 
 const TERMS_MAX: usize = 4;
 
-/// The whole cluster, its network, and what its clients have seen.
+/// The cluster, its network, and what its clients have seen.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     nodes: ArrayVec<[Node; NODES_MAX]>,
-    /// The messages of term 1, term 2, and so on.
+    /// The messages of each term, starting with term 1.
     network: ArrayVec<[Sent; TERMS_MAX]>,
     /// The number of [`Action::Write`]s so far.
     writes: u8,
-    /// The entries that some node has committed. That node may have applied them, acknowledged
-    /// their writes, and shown them to a read, so the model assumes that it has.
+    /// The entries that any node has committed. We assume the worst: that it has also applied them,
+    /// acknowledged their writes, and shown them to a read.
     pub(crate) acknowledged: Log,
     pub(crate) read: Option<Read>,
 }
@@ -29,13 +29,12 @@ pub(crate) struct State {
 pub(crate) struct Node {
     pub(crate) term: Term,
     pub(crate) is_leader: bool,
-    /// The entries that the node has written, persisted or not.
+    /// Includes entries that aren't persisted yet.
     pub(crate) log: Log,
     disk: Disk,
 }
 
-/// The state that survives a restart. Until the next sync, that includes entries which the node has
-/// replaced.
+/// What survives a restart. Until the next sync, that includes entries that the node has replaced.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Disk {
     term: Term,
@@ -44,17 +43,18 @@ struct Disk {
 
 /// All messages of one term.
 ///
-/// Within a term, logs and indexes only grow, so the latest values stand for all earlier messages
-/// too. Nothing is ever removed: a message may arrive at any time, repeatedly, or never, even after
-/// its sender has restarted or moved to a later term.
+/// Logs and indices only grow within a term, so the latest values also stand for all earlier
+/// messages. Nothing is ever removed: a message may arrive at any time, repeatedly, or never, even
+/// after its sender has restarted or moved on to a later term.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Sent {
     pub(crate) leader: NodeId,
-    /// The entries of the Appends, which the leader sends before it has persisted them.
+    /// The entries in Appends, which the leader sends before persisting them.
     pub(crate) log: Log,
-    /// The leader's commit index, or 0 until it has committed an entry of its term.
+    /// The leader's commit index, or 0 until it has committed an entry in its term.
     pub(crate) commit: Index,
-    /// The index that each follower has acknowledged, and that the leader has stated as persisted.
+    /// The index that each follower has acknowledged, and that the leader has advertised as
+    /// persisted.
     acks: [Index; NODES_MAX],
 }
 
@@ -62,26 +62,49 @@ pub(crate) struct Sent {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Action {
     /// `voters` persist their votes for `leader`, which writes the first entry of the next term.
-    Elect { leader: NodeId, voters: NodeSet },
+    Elect {
+        leader: NodeId,
+        voters: NodeSet,
+    },
     /// A leader orders a write.
-    Write { leader: NodeId },
+    Write {
+        leader: NodeId,
+    },
     /// A leader proposes the joint membership, or the new one after it.
-    ChangeMembership { leader: NodeId, to: Membership },
+    ChangeMembership {
+        leader: NodeId,
+        to: Membership,
+    },
     /// A follower accepts the next entry from the leader of `term`.
-    Append { follower: NodeId, term: Term },
+    Append {
+        follower: NodeId,
+        term: Term,
+    },
     /// A node persists its term and its log.
-    Sync { node: NodeId },
-    /// A node restarts with what is on its disk.
-    Restart { node: NodeId },
-    /// A leader counts acknowledgements, which have come directly or in an AggCommit.
-    LeaderCommit { leader: NodeId, index: Index },
+    Sync {
+        node: NodeId,
+    },
+    /// A node restarts from its disk.
+    Restart {
+        node: NodeId,
+    },
+    /// A leader counts acknowledgements, received directly or in an AggCommit.
+    LeaderCommit {
+        leader: NodeId,
+        index: Index,
+    },
     /// A follower commits because it and its leader are two of three voters
     /// (docs/internals/protocol/normal-case.md#commit).
-    EarlyCommit { follower: NodeId, index: Index },
+    EarlyCommit {
+        follower: NodeId,
+        index: Index,
+    },
     /// A follower commits what the aggregator has announced
     /// (docs/internals/protocol/aggregator.md).
-    AggCommit { follower: NodeId, index: Index },
-    /// A step of a read.
+    AggCommit {
+        follower: NodeId,
+        index: Index,
+    },
     Read(ReadAction),
 }
 
@@ -90,7 +113,7 @@ impl Node {
         self.log.shared_with(&self.disk.log)
     }
 
-    /// Whether the node holds a term or entries that a restart would lose.
+    /// Whether a restart would lose the node's term or any entries.
     pub(crate) fn needs_sync(&self) -> bool {
         self.disk
             != Disk {
@@ -167,10 +190,10 @@ impl State {
         self.network.len() as Term
     }
 
-    /// The index up to which the log of `id` matches that of its leader: verified(T) of
+    /// How far `id`'s log matches its leader's: verified(T) in
     /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
     ///
-    /// A real node needs an Append to find this out. The model lets that Append arrive immediately.
+    /// A real node needs an Append to find this out; the model delivers that Append immediately.
     fn verified(&self, id: NodeId) -> Index {
         let node = self.node(id);
         node.log.shared_with(&self.sent(node.term).log)
@@ -194,8 +217,7 @@ impl State {
         }
     }
 
-    /// Whether `id` follows another node. A leader that has restarted does not, until the next
-    /// term.
+    /// Whether `id` follows another node. A restarted leader doesn't until the next term.
     pub(crate) fn is_follower(&self, id: NodeId) -> bool {
         self.sent(self.node(id).term).leader != id
     }
@@ -237,7 +259,8 @@ impl State {
         }
     }
 
-    /// Lists the elections that `candidate` can win. Further votes would only silence their voters.
+    /// Lists the minimal quorums that can elect `candidate`. Extra votes would only silence their
+    /// voters.
     fn elections(&self, candidate: NodeId, config: &Config, actions: &mut Vec<Action>) {
         let log = &self.node(candidate).log;
         if self.latest_term() == config.terms
@@ -273,7 +296,8 @@ impl State {
             actions.push(Action::Write { leader });
         }
 
-        // Acknowledgements may be late, so the leader can commit less than a quorum has persisted.
+        // Acknowledgements may be delayed, so the leader can commit less than a quorum has
+        // persisted.
         let membership = config.halved_by(Mutant::HalfOfJointCommits, log.membership());
         for index in sent.commit + 1..=log.last_index() {
             if log.at(index).term == term
@@ -302,11 +326,12 @@ impl State {
             return false;
         }
 
-        // A voter does not take the entry that removes it.
+        // A voter doesn't accept the entry that removes it.
         sent.log.at(next).membership != Membership::New || config.new_voters.contains(follower)
     }
 
-    /// Lists the commits that would tell clients something new. A notice of the leader never does.
+    /// Lists the commits that would reveal something new to clients. A notice from the leader never
+    /// does.
     fn follower_commits(&self, follower: NodeId, config: &Config, actions: &mut Vec<Action>) {
         let known = self.node(follower).log.shared_with(&self.acknowledged);
         let index = self.early_commit(follower, config);
@@ -319,7 +344,7 @@ impl State {
         }
     }
 
-    /// The highest index that `follower` can commit by itself, or 0. Mirrors
+    /// The highest index that `follower` can commit on its own, or 0. Mirrors
     /// `Follower::commit_early`.
     pub(crate) fn early_commit(&self, follower: NodeId, config: &Config) -> Index {
         let node = self.node(follower);
@@ -344,19 +369,18 @@ impl State {
         }
     }
 
-    /// The highest index that `follower` can commit by an AggCommit of its own term and epoch,
-    /// or 0.
+    /// The highest index that an AggCommit from `follower`'s own term and epoch can commit, or 0.
     pub(crate) fn agg_commit(&self, follower: NodeId, config: &Config) -> Index {
         let Node { term, log, .. } = *self.node(follower);
         let sent = self.sent(term);
         let epoch = log.membership();
-        // The leader arms the aggregator only for a membership that is committed and not joint.
+        // The leader only arms the aggregator for a committed membership that isn't joint.
         if epoch == Membership::Joint || epoch > sent.log.at(sent.commit).membership {
             return 0;
         }
 
-        // An acknowledgement names the epoch of its sender's log, so it covers no entry of a later
-        // one.
+        // An acknowledgement carries the epoch of its sender's log, so it covers no entry from a
+        // later one.
         let is_announced = |&index: &Index| {
             sent.log.at(index)
                 == Entry {
@@ -400,7 +424,9 @@ impl State {
         }
 
         if config.disks == Disks::Instant {
-            self.nodes.iter_mut().for_each(Node::sync);
+            for node in self.nodes.iter_mut() {
+                node.sync();
+            }
         }
         self.send_acks(config);
         self.read = self.read.filter(|read| !read.is_abandoned(self));
@@ -412,7 +438,7 @@ impl State {
             ..Sent::default()
         });
         let term = self.latest_term();
-        // A vote waits for the disk, which persists all earlier writes with it.
+        // A vote requires a sync, which also persists all earlier writes.
         for voter in voters.iter() {
             self.node_mut(voter).hear_of(term);
             self.node_mut(voter).sync();
@@ -437,12 +463,12 @@ impl State {
         let entries = self.sent(term).log;
         let node = self.node_mut(follower);
         node.hear_of(term);
-        // The new entry replaces a conflicting one, with all that follow it.
+        // The new entry replaces a conflicting one and everything after it.
         node.log = entries.up_to(node.log.shared_with(&entries) + 1);
     }
 
-    /// Every node acknowledges as early as it may. That loses no behavior, because messages can be
-    /// late.
+    /// Every node acknowledges as early as it can. No behavior is lost, because messages can be
+    /// delayed.
     fn send_acks(&mut self, config: &Config) {
         for id in config.nodes().iter() {
             let matched = self.matched(id, config);
@@ -452,7 +478,7 @@ impl State {
     }
 
     fn acknowledge_writes(&mut self, id: NodeId, index: Index) {
-        // Conflicting entries replace the known ones, and so fail the property that writes stay.
+        // Conflicting entries replace the known ones, which violates `WRITES_STAY`.
         let committed = self.node(id).log.up_to(index);
         if !self.acknowledged.starts_with(&committed) {
             self.acknowledged = committed;
@@ -474,8 +500,9 @@ impl fmt::Debug for State {
             )?;
         }
         write!(f, "acknowledged: {:?}", self.acknowledged)?;
-        self.read
-            .iter()
-            .try_for_each(|read| write!(f, "\n{read:?}"))
+        if let Some(read) = &self.read {
+            write!(f, "\n{read:?}")?;
+        }
+        Ok(())
     }
 }

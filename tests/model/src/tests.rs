@@ -18,7 +18,7 @@ const FAILOVER: Config = Config {
     mutant: None,
 };
 
-/// Four terms are the fewest in which an entry that a majority holds can be replaced.
+/// It takes four terms to replace an entry that a majority holds.
 const FOUR_TERMS: Config = Config {
     terms: 4,
     writes: 0,
@@ -26,7 +26,7 @@ const FOUR_TERMS: Config = Config {
     ..FAILOVER
 };
 
-/// A follower and its leader are no majority here, so only the aggregator commits before the
+/// A follower and its leader aren't a majority here, so only the aggregator commits before the
 /// leader.
 const FIVE_VOTERS: Config = Config {
     old_voters: NodeSet::first(5),
@@ -36,14 +36,14 @@ const FIVE_VOTERS: Config = Config {
     ..FAILOVER
 };
 
-/// Early commits end with this change.
+/// This change disables early commits.
 const ADD: Config = Config {
     new_voters: NodeSet::first(4),
     writes: 0,
     ..FAILOVER
 };
 
-/// Early commits start with this change.
+/// This change enables early commits.
 const REMOVE: Config = Config {
     old_voters: NodeSet::first(4),
     writes: 0,
@@ -84,7 +84,12 @@ mod exhaustive {
         remove_under_load => verify(Config { terms: 1, writes: 1, ..REMOVE }),
         remove_with_reads => verify(Config { disks: Instant, ..REMOVE }),
         remove_with_slow_disks => verify(Config { reads: false, ..REMOVE }),
-        remove_in_three_terms => verify(Config { terms: 3, reads: false, disks: Instant, ..REMOVE }),
+        remove_in_three_terms => verify(Config {
+            terms: 3,
+            reads: false,
+            disks: Instant,
+            ..REMOVE
+        }),
         remove_two => verify(REMOVE_TWO),
     }
 }
@@ -107,7 +112,7 @@ mod mutants {
     }
 }
 
-/// Visits every reachable state. No limit on time, depth or states is set, so only a counterexample
+/// Visits every reachable state, without limits on time, depth or states. Only a counterexample
 /// ends the search early.
 fn verify(config: Config) {
     let checker = config

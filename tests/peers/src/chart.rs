@@ -14,7 +14,7 @@ const ROW_HEIGHT: i32 = 20;
 const LABEL_WIDTH: i32 = 340;
 const PANEL_WIDTH: i32 = 220;
 const BAR_WIDTH_MAX: f64 = 140.0;
-/// The width that the lines above the panels need.
+/// Enough for the text above the panels.
 const WIDTH_MIN: i32 = 800;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;

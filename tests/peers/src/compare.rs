@@ -1,4 +1,4 @@
-//! `peers compare`: the same loads on all systems.
+//! `peers compare`: runs the same loads on all systems.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,8 @@ use crate::{chart, runtime};
 
 /// Compare the throughput and latency of reads and writes on three nodes.
 ///
-/// The systems take turns for several rounds. Their files are in $TMPDIR.
-/// Progress goes to stderr, and Markdown tables to stdout. The exit code is 1 if any operation
-/// failed.
+/// The systems take turns over several rounds, with their files in $TMPDIR. Progress goes to
+/// stderr, and Markdown tables to stdout. Exits with code 1 if any operation failed.
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// Path of the `hovercraft` binary. `etcd` must be on PATH.
@@ -30,7 +29,7 @@ pub struct Args {
         default_value = "hovercraft,etcd,hiqlite"
     )]
     systems: Vec<System>,
-    /// Failures that an acknowledged write survives, separated by commas.
+    /// Durability levels to measure, separated by commas.
     #[arg(
         long,
         value_enum,
@@ -48,7 +47,12 @@ pub struct Args {
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024))]
     in_flight: Vec<u16>,
     /// Number of rounds.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u16).range(1..)
+    )]
     rounds: u16,
     #[command(flatten)]
     workload: Workload,
@@ -69,7 +73,7 @@ pub fn run(args: &Args) -> Result<()> {
     let clusters = args.clusters();
     ensure!(
         !clusters.is_empty(),
-        "etcd has no mode `memory`; choose another --durability"
+        "etcd has no `memory` mode; choose another --durability"
     );
     if let Some(directory) = &args.out {
         fs::create_dir_all(directory)
@@ -110,7 +114,7 @@ pub fn run(args: &Args) -> Result<()> {
 }
 
 impl Args {
-    /// Returns the cases of each cluster.
+    /// Returns the cases, grouped by cluster.
     fn clusters(&self) -> Vec<Vec<Case>> {
         let mut clusters = Vec::new();
         for &durability in &self.durability {
@@ -133,7 +137,6 @@ impl Args {
     }
 }
 
-/// Measures the cases of each cluster in each round.
 async fn measure_all(args: &Args, cases: &[Vec<Case>], report: &mut Report) -> Result<()> {
     let start = Instant::now();
     let describe = |case: Case| format!("{}, {}", case.durability.name(), case.name());
@@ -164,15 +167,12 @@ async fn measure_all(args: &Args, cases: &[Vec<Case>], report: &mut Report) -> R
     }
     let runs = runs.repeat(args.rounds.into());
 
-    for (
-        number,
-        &Run {
+    for (number, &run) in (1..).zip(&runs) {
+        let Run {
             cluster,
             case,
             in_flight,
-        },
-    ) in (1..).zip(&runs)
-    {
+        } = run;
         let name = format!(
             "{}: {} with {in_flight} in flight",
             describe(case),
@@ -209,7 +209,7 @@ struct Run {
 }
 
 enum Cluster<'a> {
-    /// The binary starts, fills and stops a cluster in each run.
+    /// The binary starts, fills and stops its own cluster in each run.
     Hovercraft {
         binary: &'a Path,
     },

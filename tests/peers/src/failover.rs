@@ -15,9 +15,10 @@ use crate::servers::NODES;
 use crate::systems::Durability;
 use crate::systems::etcd::{self, Cluster, Timers};
 
-/// Timeout of a write. One that was forwarded to the dead leader would otherwise block for seconds.
+/// Timeout of a write, which would otherwise block for seconds if it was forwarded to the dead
+/// leader.
 const ATTEMPT: Duration = Duration::from_millis(50);
-/// Number of writers for each surviving member. Together they start a write about every 3 ms.
+/// Writers per surviving member. Together they start a write about every 3 ms.
 const WRITERS: u32 = 8;
 /// Duration of the load before the leader is killed.
 const LOAD_BEFORE: Duration = Duration::from_millis(200);
@@ -28,7 +29,12 @@ const OUTAGE_MAX: Duration = Duration::from_secs(20);
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// Number of kills with etcd's default timers, and again with shorter ones.
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 15,
+        value_parser = clap::value_parser!(u16).range(1..)
+    )]
     repetitions: u16,
 }
 
@@ -121,8 +127,7 @@ struct Reply {
     received: Instant,
 }
 
-/// Starts a write in each period of [`ATTEMPT`]. The offset keeps the writers from retrying
-/// together.
+/// Starts a write every [`ATTEMPT`]. `offset` keeps the writers from retrying in lockstep.
 async fn write_repeatedly(
     mut client: KvClient,
     offset: Duration,

@@ -1,4 +1,4 @@
-//! The closed loop that drives etcd and hiqlite. It follows `hovercraft bench run --workload kv`.
+//! The closed loop that drives etcd and hiqlite, modeled on `hovercraft bench run --workload kv`.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,31 +11,55 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Time after which an operation counts as failed.
+/// An operation fails after this long.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of writes in flight while the records are created.
 const FILL_IN_FLIGHT: u64 = 256;
 
-/// Settings that all runs share.
+/// Settings shared by all runs.
 #[derive(clap::Args, Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Workload {
     /// Number of connections that share the operations in flight.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=512))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=512)
+    )]
     pub connections: u16,
-    /// Number of threads of a remote client.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    /// Number of threads in a remote client.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=64)
+    )]
     pub load_threads: u16,
-    /// Number of records, which are all equally popular.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    /// Number of records, accessed uniformly.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u64).range(1..=10_000_000)
+    )]
     pub records: u64,
-    /// Size of a value in bytes. A key has 16.
-    #[arg(long, value_name = "BYTES", default_value_t = 24, value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    /// Size of a value in bytes. Keys are 16 bytes.
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 24,
+        value_parser = clap::value_parser!(u16).range(1..=16_384)
+    )]
     pub value_size: u16,
-    /// Duration of the load before each measurement, in milliseconds.
+    /// Warm-up before each measurement, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 200)]
     pub warm_up_ms: u64,
     /// Duration of each measurement, in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = 700, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 700,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub duration_ms: u64,
 }
 
@@ -83,7 +107,7 @@ pub struct Measurement {
     pub failed: u64,
 }
 
-/// A connection to a key-value store. Its clones share the connection.
+/// A connection to a key-value store, shared by its clones.
 pub trait Store: Clone + Send + 'static {
     fn put(&mut self, key: String, value: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
 
@@ -151,7 +175,7 @@ async fn call(store: &mut impl Store, load: &Load, rng: &mut SmallRng) -> Result
     let record = rng.random_range(0..load.workload.records);
     match load.operation {
         Operation::Write => {
-            // SQLite would skip the write of an unchanged value.
+            // Use random values, because SQLite skips writes that change nothing.
             let mut value = vec![0; load.workload.value_size.into()];
             rng.fill_bytes(&mut value);
             timeout(TIMEOUT, store.put(key(record), value)).await?
@@ -173,18 +197,17 @@ enum Phase {
 
 /// The outcomes of the operations of one run.
 ///
-/// A phase lasts for a whole number of *laps*, in each of which as many operations end as are in
-/// flight. A system may answer all of them in one burst, and a fixed interval would then count too
-/// many or none.
+/// A phase lasts a whole number of *laps* of `in_flight` completions each. A system may answer them
+/// all in one burst, so a fixed interval could count too many or none.
 struct Tally {
     load: Load,
     phase: Phase,
     phase_start: Instant,
     /// Duration of the measurement, once it is over.
     measured: Duration,
-    /// Operations that have ended, in any phase.
+    /// Completed operations, in any phase.
     ended: u64,
-    /// Operations that have failed, in any phase.
+    /// Failed operations, in any phase.
     failed: u64,
     /// Latencies of the operations that succeeded during the measurement.
     latencies_ns: Histogram<u64>,

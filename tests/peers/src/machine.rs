@@ -18,9 +18,9 @@ pub struct Machine {
     processor: String,
     cores: usize,
     kernel: String,
-    /// Load average of the minute before the benchmark.
+    /// One-minute load average before the benchmark.
     load: String,
-    /// Median time to append 4 KiB and sync them, where the nodes keep their files.
+    /// Median time to append and sync 4 KiB, on the nodes' file system.
     sync_ms: f64,
 }
 
@@ -60,7 +60,8 @@ impl fmt::Display for Machine {
     }
 }
 
-/// Measures the disk, whose speed decides the durable rows. It also reveals a `$TMPDIR` in memory.
+/// Measures the disk, which dominates the durable rows. This also reveals if `$TMPDIR` is in
+/// memory.
 fn sync_ms() -> Result<f64> {
     let directory = servers::scratch()?;
     let mut file = File::create(directory.path().join("probe"))?;

@@ -1,7 +1,6 @@
 //! Measures HovercRaft, etcd and hiqlite under the same load.
 //!
-//! docs/reference/performance/peers.md has the method, the differences that remain, and the
-//! results.
+//! See docs/reference/performance/peers.md for the method, its caveats, and the results.
 
 mod chart;
 mod compare;

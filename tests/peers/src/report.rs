@@ -134,7 +134,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// All rounds of one case with one number of operations in flight.
+/// All rounds of one case at one concurrency.
 #[derive(Serialize, Debug)]
 pub struct Cell {
     #[serde(flatten)]
@@ -163,7 +163,7 @@ impl Cell {
         f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
     }
 
-    /// The rate is bold if it is the highest of `column` with this durability.
+    /// The rate is bold if it's the highest in `column` for this durability.
     fn text(&self, column: &[&Self]) -> String {
         let rate = self.rate();
         let mut rivals = column

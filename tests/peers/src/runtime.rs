@@ -1,4 +1,4 @@
-//! The threads of the load.
+//! The Tokio runtime for the load.
 
 use anyhow::{Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
@@ -6,14 +6,14 @@ use tokio::signal::unix::{SignalKind, signal};
 /// In an unoptimized build, hiqlite overflows the default stack of 2 MiB.
 const STACK_SIZE: usize = 16 << 20;
 
-/// Returns the builder of a runtime with one thread for each core.
+/// Defaults to one thread per core.
 pub fn builder() -> tokio::runtime::Builder {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.thread_stack_size(STACK_SIZE).enable_all();
     builder
 }
 
-/// Runs `work` until it ends or the user interrupts it. Its tasks run on `threads` threads.
+/// Runs `work` on `threads` threads, until it finishes or the user interrupts it.
 pub fn run<T>(threads: u16, work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = builder().worker_threads(threads.into()).build()?;
     runtime.block_on(async {

@@ -10,13 +10,10 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-/// Number of nodes in every cluster.
 pub const NODES: usize = 3;
-/// Time limit for a cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval between two checks of a cluster that is not ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of lines of each log that an error quotes.
+/// How many lines of each log an error quotes.
 const LOG_LINES: usize = 5;
 
 /// Creates a directory in `$TMPDIR`, which is removed when dropped.
@@ -24,9 +21,9 @@ pub fn scratch() -> Result<TempDir> {
     TempDir::with_prefix("peers-").context("cannot create a temporary directory")
 }
 
-/// Returns TCP ports that are free now.
+/// Returns TCP ports that are currently free.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
-    // All listeners exist together, so that the ports differ.
+    // Keep all listeners open until the end, so that the ports differ.
     let listeners = (0..count)
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
         .collect::<Result<Vec<_>, _>>()?;
@@ -36,14 +33,14 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
         .collect()
 }
 
-/// Starts the node with this index, with its log in `directory`. Dropping the result kills it.
+/// Starts a node that logs to `directory`. Dropping the child kills it.
 pub fn spawn(command: &mut Command, directory: &Path, node: usize) -> Result<Child> {
     let log = File::create(directory.join(format!("{node}.log")))?;
     let child = command.stderr(log).kill_on_drop(true).spawn();
     child.with_context(|| format!("cannot start {}", command.as_std().get_program().display()))
 }
 
-/// Repeats `check` until it succeeds. After a timeout, the error quotes the logs in `directory`.
+/// Retries `check` until it succeeds. On a timeout, the error quotes the logs in `directory`.
 pub async fn wait_until<T>(directory: &Path, check: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut last_error = anyhow!("no reply");
     let attempts = async {

@@ -1,5 +1,4 @@
-//! `cargo lab bench compare`, extended with the baseline costs of the machine and with measurements
-//! of Redis.
+//! `cargo lab bench compare`: the standard comparison, plus the machine's baseline costs and Redis.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,12 +14,12 @@ use super::{HelpOrder, floor, peers};
 
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///
-/// The systems take turns for several rounds, so that a disturbance of the machine affects all of
-/// them. Each cell is the median of the rounds. The same run measures the machine's floor (see
-/// `hovercraft bench floor`), and processor times are also printed as multiples of it.
+/// The systems take turns over several rounds, so that noise on the machine affects them all. Each
+/// cell is the median of the rounds. The run also measures the machine's floor (see
+/// `hovercraft bench floor`), and prints CPU times as multiples of it.
 ///
-/// Each system also serves one client with one operation in flight, with everything on a single
-/// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
+/// Each system also serves one client with one operation in flight, all on a single core, because
+/// cross-core wake-ups would otherwise dominate the result.
 #[derive(clap::Args, Debug)]
 #[group(skip)]
 #[command(list_after("rounds", "floor"), list_after("one_core", "peers"))]
@@ -46,6 +45,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.peers {
         hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
     }
+
     let machine = Machine::this();
     let events = Events::listen()?;
     let floors = if args.floor.is_zero() {
@@ -66,15 +66,22 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     } else {
         Vec::new()
     };
+
     let echo = floors
         .iter()
         .rfind(|floor| floor.name.starts_with("echo"))
         .map(|floor| floor.receiver_us);
-    let extras = Extras {
+    let mut extras = Extras {
         json: vec![("floors", json!(floors)), ("peers", json!(peers))],
-        before: (!floors.is_empty()).then(|| floor::table(&floors)),
-        after: (!peers.is_empty()).then(|| peers::table(&peers)),
+        before: None,
+        after: None,
         baselines: vec![("echo", echo)],
     };
+    if !floors.is_empty() {
+        extras.before = Some(floor::table(&floors));
+    }
+    if !peers.is_empty() {
+        extras.after = Some(peers::table(&peers));
+    }
     compare::report(&args.common, &machine, &rows, extras)
 }

@@ -1,6 +1,5 @@
-//! The `bench` command of the `lab` binary: the standard benchmarks, plus those that only this
-//! project runs. The additional benchmarks measure the machine itself, Redis, long runs, a large
-//! state, and the experiments of the paper.
+//! `cargo lab bench`: the standard benchmarks, plus our own for the machine's baseline, Redis, long
+//! runs, large states, and the paper's experiments.
 
 pub(crate) mod aging;
 mod compare;
@@ -42,33 +41,35 @@ impl Subcommands for Command {
     }
 }
 
-/// Returns the `bench` command. The program must have the workloads of the bundled services.
+/// Returns the `bench` command. The binary must include the bundled services' workloads.
 pub(crate) fn command() -> hovercraft_commands::Command {
     hovercraft_bench::command_with::<Command>()
 }
 
-/// Places an added option among the flattened ones in the help. It is a trait because
-/// `#[command(…)]` can only call methods.
+/// Orders our own options among flattened ones in `--help`. This is a trait because `#[command(…)]`
+/// can only call methods.
 trait HelpOrder {
-    /// Lists the option `id` directly after the option `previous`.
+    /// Lists `id` directly after `previous`.
     fn list_after(self, previous: &str, id: &str) -> Self;
 }
 
 impl HelpOrder for clap::Command {
     fn list_after(self, previous: &str, id: &str) -> Self {
         let previous = self.get_arguments().find(|arg| arg.get_id() == previous);
-        let place = previous
+        let position = previous
             .expect("the command has the previous option")
             .get_display_order()
             + 1;
+
         self.mut_args(|arg| {
-            let own = arg.get_display_order();
-            let new = if arg.get_id() == id {
-                place
+            let order = arg.get_display_order();
+            if arg.get_id() == id {
+                arg.display_order(position)
+            } else if order >= position {
+                arg.display_order(order + 1)
             } else {
-                own + usize::from(own >= place)
-            };
-            arg.display_order(new)
+                arg.display_order(order)
+            }
         })
     }
 }

@@ -1,9 +1,8 @@
-//! Redis for comparison, if it is installed: the same number of connections with one operation in
-//! flight each, values of the same size, and the same cores.
+//! Measures Redis for comparison, with the same value size, cores and number of connections.
 //!
-//! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
-//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus.
-//! `tests/peers` measures the systems that have consensus.
+//! Redis keeps all data in memory. It runs standalone, standalone with pipelining, and with two
+//! replicas of which one must acknowledge each write (`WAIT 1`), which is replication without
+//! consensus. `tests/peers` measures systems with consensus.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use hovercraft_bench::load::LoadArgs;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress::{self, Watch};
-use hovercraft_commands::output::{Failure, Table};
+use hovercraft_commands::output::{Failure, Table, grouped};
 use hovercraft_commands::processes::{Events, Process};
 use hovercraft_measure::latencies::Summary;
 use hovercraft_measure::machine::installed;
@@ -24,14 +23,13 @@ use serde::Serialize;
 
 use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
 
-/// Number of commands that a connection to Redis sends at once, in the row with pipelining.
+/// Commands per round trip when pipelining.
 const PIPELINE: usize = 16;
 
-/// Result for one other system.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Peer {
     name: String,
-    /// Reason why there is no result.
+    /// Why there is no result.
     skipped: Option<String>,
     rate: f64,
     latency: Summary,
@@ -40,38 +38,31 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn skipped(name: &str, why: &str) -> Self {
+    fn skipped(name: &str, reason: &str) -> Self {
         Self {
             name: name.to_owned(),
-            skipped: Some(why.to_owned()),
+            skipped: Some(reason.to_owned()),
             ..Self::default()
         }
     }
 
-    /// Cells of the table: name, replies per second, p50, p99, p99.9, busiest process, all
-    /// processes.
+    /// Formats a row for [`table`].
     fn cells(&self) -> Vec<String> {
-        let Summary {
-            p50_us,
-            p99_us,
-            p999_us,
-            ..
-        } = self.latency;
-        match &self.skipped {
-            Some(why) => vec![self.name.clone(), format!("skipped: {why}")],
-            None => [
-                self.name.clone(),
-                hovercraft_commands::output::grouped(self.rate as u64),
-            ]
-            .into_iter()
-            .chain([p50_us, p99_us, p999_us].map(|us| format!("{us:.1}")))
-            .chain([self.busiest_us, self.all_us].map(|us| format!("{us:.2}")))
-            .collect(),
+        if let Some(reason) = &self.skipped {
+            return vec![self.name.clone(), format!("skipped: {reason}")];
         }
+        vec![
+            self.name.clone(),
+            grouped(self.rate as u64),
+            format!("{:.1}", self.latency.p50_us),
+            format!("{:.1}", self.latency.p99_us),
+            format!("{:.1}", self.latency.p999_us),
+            format!("{:.2}", self.busiest_us),
+            format!("{:.2}", self.all_us),
+        ]
     }
 }
 
-/// Table of the results.
 pub(crate) fn table(peers: &[Peer]) -> Table {
     let mut table = Table::new(&[
         "other system",
@@ -82,11 +73,12 @@ pub(crate) fn table(peers: &[Peer]) -> Table {
         "busiest µs",
         "all µs",
     ]);
-    peers.iter().for_each(|peer| table.row(peer.cells()));
+    for peer in peers {
+        table.row(peer.cells());
+    }
     table
 }
 
-/// Measures all other systems, one after the other.
 pub(crate) fn run(
     load: &LoadArgs,
     placement: &PlacementArgs,
@@ -98,18 +90,27 @@ pub(crate) fn run(
         placement,
         events,
     };
+
     let mut peers = Vec::new();
     for (name, replicas, sets) in [
         ("Redis, alone", 0, 1),
         ("Redis, pipelines of 16", 0, PIPELINE),
         ("Redis, 2 replicas, WAIT 1", 2, 1),
     ] {
-        peers.push(match installed("redis-server") {
-            false => Peer::skipped(name, "redis-server is not installed"),
-            true => bench.redis(name, replicas, sets, scratch.path())?,
-        });
+        let peer = if installed("redis-server") {
+            bench.redis(name, replicas, sets, scratch.path())?
+        } else {
+            Peer::skipped(name, "redis-server is not installed")
+        };
+        peers.push(peer);
     }
     Ok(peers)
+}
+
+/// Totals at the start or end of the measured period.
+struct Boundary {
+    answered: u64,
+    cpu_times: Vec<Duration>,
 }
 
 struct Bench<'a> {
@@ -149,42 +150,47 @@ impl Bench<'_> {
             }
             processes.push(servers::spawn(command, &directory, self.placement)?);
         }
+
         let server = at(ports[0]);
         let ready = b"*3\r\n$4\r\nWAIT\r\n$1\r\n2\r\n$3\r\n100\r\n";
         wait_until(name, || match replicas {
             0 => exchange(server, b"PING\r\n").starts_with(b"+PONG"),
             _ => exchange(server, ready).starts_with(b":2"),
         })?;
-        let mut dialogue = Resp {
+
+        let mut protocol = Resp {
             sets,
             waits: replicas > 0,
             number: 0,
             load: self.load,
         };
-        self.measure(name, &[server], (&mut dialogue, sets), &processes)
+        self.measure(name, &[server], &mut protocol, sets, &processes)
     }
 
-    /// Runs a closed loop against `servers`, and measures the rate, latency and processor time.
-    /// Each request of `dialogue` counts as `writes` writes.
+    /// Runs a closed loop against `servers`. Each request of `protocol` counts as `writes` writes.
     fn measure(
         &self,
         name: &str,
         servers: &[Address],
-        (dialogue, writes): (&mut dyn RequestProtocol, usize),
+        protocol: &mut dyn RequestProtocol,
+        writes: usize,
         processes: &[Process],
     ) -> Result<Peer, Failure> {
-        let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
-        let used = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
-        let look = |answered| {
-            edges
-                .borrow_mut()
-                .push((answered, processes.iter().map(used).collect()))
+        let boundaries = RefCell::new(Vec::new());
+        let cpu_time = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
+        let on_boundary = |answered| {
+            let cpu_times = processes.iter().map(cpu_time).collect();
+            boundaries.borrow_mut().push(Boundary {
+                answered,
+                cpu_times,
+            });
         };
+
         let bar = progress::bar(name.to_owned());
         let mut watch = Watch {
             bar: bar.clone(),
             events: self.events,
-            on_boundary: Box::new(look),
+            on_boundary: Box::new(on_boundary),
         };
         let load = self.load;
         let cores = self.placement.load();
@@ -194,7 +200,7 @@ impl Bench<'_> {
                 load.clients as usize,
                 load.warm_up,
                 load.duration,
-                dialogue,
+                protocol,
                 &mut watch,
             )
         };
@@ -202,16 +208,19 @@ impl Bench<'_> {
         let report = report.map_err(|error| Failure::new(format!("{name}: {error}")))?;
         drop(watch);
         bar.clear();
-        let edges = edges.into_inner();
-        let [(before, times_before), (after, times_after)] = &edges[..] else {
+
+        let boundaries = boundaries.into_inner();
+        let [start, end] = &boundaries[..] else {
             return Err(Failure::new(format!(
                 "{name}: the run ended before the measurement was complete"
             )));
         };
-        let operations = after.saturating_sub(*before).max(1) as f64 * writes as f64;
-        let costs: Vec<f64> = times_after
+
+        let operations = end.answered.saturating_sub(start.answered).max(1) as f64 * writes as f64;
+        let costs: Vec<f64> = end
+            .cpu_times
             .iter()
-            .zip(times_before)
+            .zip(&start.cpu_times)
             .map(|(after, before)| {
                 after.saturating_sub(*before).as_nanos() as f64 / 1e3 / operations
             })
@@ -227,8 +236,7 @@ impl Bench<'_> {
     }
 }
 
-/// Generator of Redis requests. Each request has `sets` SET commands, followed by WAIT if the
-/// server has replicas.
+/// Generates Redis requests of `sets` SET commands each, followed by WAIT if `waits` is set.
 struct Resp<'a> {
     sets: usize,
     waits: bool,
@@ -242,14 +250,12 @@ impl RequestProtocol for Resp<'_> {
             self.number += 1;
             let key = format!("user{:012}", self.number % self.load.operations.records);
             let value = vec![b'x'; self.load.operations.value_len()];
-            to.extend_from_slice(
-                format!(
-                    "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n",
-                    key.len(),
-                    value.len()
-                )
-                .as_bytes(),
+            let header = format!(
+                "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n",
+                key.len(),
+                value.len()
             );
+            to.extend_from_slice(header.as_bytes());
             to.extend_from_slice(&value);
             to.extend_from_slice(b"\r\n");
         }
@@ -265,8 +271,8 @@ impl RequestProtocol for Resp<'_> {
                 String::from_utf8_lossy(bytes).trim()
             ));
         }
-        Ok(bytes.iter().filter(|byte| **byte == b'\n').count()
-            >= self.sets + usize::from(self.waits))
+        let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
+        Ok(lines >= self.sets + usize::from(self.waits))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Server processes of other systems on TCP ports of this machine. They never outlive this program.
+//! Runs other systems' servers on local TCP ports. They never outlive this process.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,27 +13,25 @@ use hovercraft_commands::processes::Process;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
-/// Time limit for a server to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between two requests to a server that is not ready.
-const PACE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts a server on the cores of the nodes, with a directory for its files.
+/// Creates `directory` and starts a server on the nodes' cores.
 pub(super) fn spawn(
     mut command: Command,
     directory: &Path,
     placement: &PlacementArgs,
 ) -> Result<Process, Failure> {
     let program = command.get_program().to_owned();
-    let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
-    hovercraft_config::trusted::create_directory(directory).map_err(cannot)?;
+    let failure = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
+    hovercraft_config::trusted::create_directory(directory).map_err(failure)?;
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     placement
         .on_node_cores(|| Process::spawn(&mut command))?
-        .map_err(cannot)
+        .map_err(failure)
 }
 
 /// A temporary directory, removed when dropped.
@@ -67,28 +65,23 @@ pub(super) fn at(port: u16) -> Address {
     Address::v4(Ipv4Addr::LOCALHOST, port)
 }
 
-/// TCP ports that are free now.
+/// Returns TCP ports that are currently free.
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
-    let listen = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let cannot = |error| Failure::new(format!("cannot find a free TCP port: {error}"));
-    // All listeners exist at once, so that the ports differ.
-    let listeners = (0..count)
-        .map(|_| listen())
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(cannot)?;
-    listeners
-        .iter()
-        .map(|listener| {
-            listener
-                .local_addr()
-                .map(|address| address.port())
-                .map_err(cannot)
-        })
-        .collect()
+    let failure = |error| Failure::new(format!("cannot find a free TCP port: {error}"));
+
+    // Keep all listeners open until the end, so that the ports differ.
+    let mut listeners = Vec::new();
+    let mut ports = Vec::new();
+    for _ in 0..count {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failure)?;
+        ports.push(listener.local_addr().map_err(failure)?.port());
+        listeners.push(listener);
+    }
+    Ok(ports)
 }
 
-/// Sends one request on a new connection, and returns the start of the reply: one read of at most
-/// 1024 bytes. The result is empty after an error, or without a reply within one second.
+/// Sends a request on a new connection, and returns up to 1024 bytes of the reply, or nothing after
+/// an error or a one-second timeout.
 pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
     let ask = || {
         let mut stream = TcpStream::connect(server)?;
@@ -111,8 +104,8 @@ pub(super) fn wait_until(name: &str, mut ready: impl FnMut() -> bool) -> Result<
                 "{name} did not become ready within {START_TIMEOUT:?}"
             )));
         }
-        // The channel never receives anything: this waits for `PACE`.
-        _ = never.recv_timeout(PACE);
+        // The channel is only used as a timer.
+        _ = never.recv_timeout(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! `cargo lab bench state`: restarts, writes, disk space and memory with a state that is larger
-//! than the memory of a node. docs/operations/measuring.md defines the figures.
+//! `cargo lab bench state`: measures a cluster whose state is larger than a node's memory.
+//!
+//! See docs/operations/measuring.md.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -39,29 +41,26 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
 
-/// Size of a value in bytes.
 const VALUE_LEN: usize = 1000;
-/// Size of a key of the workload `kv` in bytes.
+/// Size of a key in the `kv` workload.
 const KEY_LEN: usize = 16;
-/// Number of records in the small state, whose restarts are compared with those of the large one.
+/// Records in the small state, the baseline for restart times.
 const SMALL: u64 = 40_000;
-/// Number of records in the small key set that the `hot writes` measurement writes to.
+/// Records that the `hot writes` measurement writes to.
 const HOT: u64 = 10_000;
-/// Number of clients.
 const CLIENTS: u64 = 64;
 /// Writes that each client keeps in flight in a closed loop.
 const WINDOW: u64 = 8;
-/// Duration of the steady load before each kill, so that the node has entries to execute again.
+/// How long the load runs before each kill, so that the node has entries to replay.
 const BEFORE_KILL: Duration = Duration::from_secs(3);
-/// Time limit for a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout of a status request to a starting node, and interval between two readings of counters.
-const PACE: Duration = Duration::from_millis(20);
+/// Interval between counter readings, and timeout of a status request to a starting node.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Measure restarts, writes, disk space and memory with a state that is larger than memory.
 ///
-/// Fills the key-value store of three durable nodes, whose memory a cgroup limits. Prints each
-/// figure with its goal. The files are in $TMPDIR, which must be on a disk.
+/// Fills the key-value store on three durable nodes, each with its memory limited by a cgroup.
+/// Files go to $TMPDIR, which must be on a disk.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  sudo target/release/lab bench state\n  hovercraft bench state \
@@ -69,19 +68,30 @@ const PACE: Duration = Duration::from_millis(20);
 )]
 pub(crate) struct Args {
     /// Size of the state in MB, 40 to 7000, in values of 1000 bytes.
-    #[arg(long, value_name = "MB", default_value_t = 4000, value_parser = clap::value_parser!(u64).range(40..=7000))]
+    #[arg(
+        long,
+        value_name = "MB",
+        default_value_t = 4000,
+        value_parser = clap::value_parser!(u64).range(40..=7000)
+    )]
     size_mb: u64,
-    /// Memory of each node in MiB, including its page cache; 0 for no limit. A limit needs root.
+    /// Memory limit per node in MiB, including its page cache, or 0 for none. A limit requires
+    /// root.
     #[arg(long, value_name = "MIB", default_value_t = 512)]
     memory_mib: u32,
-    /// Failures that an acknowledged write survives: os or sync.
+    /// Durability of acknowledged writes: os or sync.
     #[arg(long, value_enum, default_value = "sync", hide_possible_values = true)]
     durability: DurabilityArg,
-    /// Duration of each measurement of writes, in seconds.
+    /// Duration of each write measurement, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "20")]
     duration: Duration,
-    /// Number of kills for each size of the state, 1 to 100.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=100))]
+    /// Number of kills per state size, 1 to 100.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u16).range(1..=100)
+    )]
     kills: u16,
     /// Writes per second while restarts and checkpoints are measured, such as 5k [default: half the
     /// rate of uniform writes].
@@ -102,10 +112,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let load = args.load(args.records());
     load.check()?;
-    let controller = (args.memory_mib > 0)
-        .then(|| Controller::find(Resource::Memory))
-        .transpose()?;
-    controller.iter().for_each(Controller::remove_orphans);
+
+    let limit = args.memory_bytes();
+    let mut controller = None;
+    if limit.is_some() {
+        controller
+            .insert(Controller::find(Resource::Memory)?)
+            .remove_orphans();
+    }
+
     let machine = Machine::this();
     let events = Events::listen()?;
     let bar = progress::bar("");
@@ -118,27 +133,29 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         cgroups: Vec::new(),
         figures: Vec::new(),
     };
-    let limit = (args.memory_mib > 0).then_some(u64::from(args.memory_mib) << 20);
-    // A node starts outside its cgroup, and so cannot find this limit by itself.
+
+    // A node starts outside its cgroup, so it can't detect the limit itself.
     let group = GroupArgs::new(ModeArg::Hovercraft, 3, args.durability).with_memory(limit);
     let Some(mut system) = System::start(group, load.service()?, &args.placement, &load, &events)?
     else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
-    let memory = limit.map_or_else(
-        || "no limit on memory".to_owned(),
-        |it| format!("{} per node", short_bytes(it)),
-    );
+    let memory = match limit {
+        Some(bytes) => format!("{} per node", short_bytes(bytes)),
+        None => "no memory limit".to_owned(),
+    };
     run.print(&format!(
         "{machine}\n{}; {}; {memory}\n",
         system.name,
         load.describe()
     ));
+
     run.confine(cluster(&mut system).nodes.values(), limit)?;
-    let measured = run.with_memory(|run| run.hovercraft(&mut system));
-    // The death of a node explains any other failure.
+    let measured = run.with_peak_memory(|run| run.measure(&mut system));
+    // Report a dead node first, because it would explain any other failure.
     system.expect_all_alive().and(measured)?;
     system.stop(&events);
+
     if args.json {
         say(document(
             &machine,
@@ -153,7 +170,13 @@ impl Args {
         self.size_mb * 1_000_000 / VALUE_LEN as u64
     }
 
-    /// Returns the options for a load that writes to `records` records.
+    fn memory_bytes(&self) -> Option<u64> {
+        match self.memory_mib {
+            0 => None,
+            mib => Some(u64::from(mib) << 20),
+        }
+    }
+
     fn load(&self, records: u64) -> LoadArgs {
         let mut operations = WorkloadOptions::DEFAULT.with_value_size(VALUE_LEN);
         operations.records = records;
@@ -172,20 +195,34 @@ impl Args {
     }
 }
 
-/// A measurement in progress. It outlives the processes, so that their cgroups can be removed.
+/// Must outlive the nodes, so that their cgroups can be removed.
 struct Run<'a> {
     args: &'a Args,
     events: &'a Events,
     clock: Clock,
     bar: ProgressBar,
     controller: Option<Controller>,
-    /// The cgroup of each node, in their order; empty without a limit on memory.
+    /// One per node, in order. Empty without a memory limit.
     cgroups: Vec<Cgroup>,
     figures: Vec<Value>,
 }
 
+/// Median times from a kill until the node is useful again, in ms.
+struct RestartTimes {
+    votes: f64,
+    answers: f64,
+}
+
+/// What an open-loop load achieved.
+struct LoadResult {
+    writes: Vec<Write>,
+    /// Answered writes per second.
+    rate: f64,
+    note: String,
+}
+
 impl Run<'_> {
-    fn hovercraft(&mut self, system: &mut System) -> Result<(), Failure> {
+    fn measure(&mut self, system: &mut System) -> Result<(), Failure> {
         let records = self.args.records();
         self.fill(system, SMALL)?;
         let rate = self.writes(system, "40 MB: uniform writes", SMALL)?;
@@ -195,34 +232,33 @@ impl Run<'_> {
             SMALL,
             self.args.rate.unwrap_or(rate / 2.0),
         )?;
+
         self.fill(system, records)?;
         self.writes(system, "hot writes", HOT)?;
         let before = written(cluster(system));
         let rate = self.writes(system, "uniform writes", records)?;
         let rate = self.args.rate.unwrap_or(rate / 2.0);
         self.checkpoints(system, rate)?;
-        let [bytes, writes] = written(cluster(system));
-        let kilobytes = (bytes - before[0]) / (writes - before[1]) / 1e3;
+        let after = written(cluster(system));
+        let kilobytes = (after.bytes - before.bytes) / (after.writes - before.writes) / 1e3;
         self.figure(
             "written per uniform write",
             kilobytes,
             "kB",
-            Some(8.0),
-            "by one node, with its journal",
+            "by one node, including its WAL",
         );
+
         let large = self.restarts(system, "restart", records, rate)?;
         self.figure(
             "restart, votes, against 40 MB",
-            large[0] / small[0],
+            large.votes / small.votes,
             "x",
-            Some(2.0),
             "",
         );
         self.figure(
             "restart, answers, against 40 MB",
-            large[1] / small[1],
+            large.answers / small.answers,
             "x",
-            Some(2.0),
             "",
         );
         self.disk(cluster(system));
@@ -232,18 +268,14 @@ impl Run<'_> {
     /// Writes the first `records` records in order.
     fn fill(&mut self, system: &System, records: u64) -> Result<(), Failure> {
         let name = format!("fill to {} MB", records * VALUE_LEN as u64 / 1_000_000);
-        let began = self.clock.now();
+        let start = self.clock.now();
         self.bar.set_name(name.clone());
         self.bench(&self.args.load(records))
             .fill(system, &self.bar)?;
-        let time = self.clock.now().since(began);
-        self.figure(
-            &name,
-            records as f64 / time.as_secs_f64(),
-            "/s",
-            None,
-            &format!("in {}", short_time(time)),
-        );
+
+        let time = self.clock.now().since(start);
+        let rate = records as f64 / time.as_secs_f64();
+        self.figure(&name, rate, "/s", &format!("in {}", short_time(time)));
         Ok(())
     }
 
@@ -255,13 +287,14 @@ impl Run<'_> {
             .bench(&load)
             .run(system, load.pace(None, Some(WINDOW)), 1, &self.bar)?;
         system.expect_all_alive()?;
+
         let p99 = trial.latency.p99_us / 1e3;
         let longest = trial.latency.max_us / 1e3;
         let note = format!(
             "p99 {p99:.0} ms, longest {longest:.0} ms; {} timed out, {} not executed, {} failed",
             trial.timed_out, trial.refused, trial.failed
         );
-        self.figure(name, trial.rate, "/s", None, &note);
+        self.figure(name, trial.rate, "/s", &note);
         if trial.rate == 0.0 {
             return Err(Failure::new(format!(
                 "{name}: no write was answered: {}",
@@ -271,33 +304,37 @@ impl Run<'_> {
         Ok(trial.rate)
     }
 
-    /// Kills and restarts the nodes in turn. Returns the median times until a node votes and until
-    /// it answers, in ms.
+    /// Kills and restarts the nodes in turn, under load.
     fn restarts(
         &mut self,
         system: &mut System,
         name: &str,
         records: u64,
         rate: f64,
-    ) -> Result<[f64; 2], Failure> {
-        let mut times = [Vec::new(), Vec::new()];
-        let (_, load) = self.under_load(system, records, rate, |cluster| {
+    ) -> Result<RestartTimes, Failure> {
+        let mut until_vote = Vec::new();
+        let mut until_answer = Vec::new();
+        let load = self.under_load(system, records, rate, |cluster| {
             let ids: Vec<u16> = cluster.nodes.keys().copied().collect();
             let options = ClientOptions {
-                timeout: PACE,
+                timeout: POLL_INTERVAL,
                 ..cluster.client_options()
             };
-            for (kill, (place, &id)) in (0..self.args.kills).zip(ids.iter().enumerate().cycle()) {
+            for (kill, (index, &id)) in (0..self.args.kills).zip(ids.iter().enumerate().cycle()) {
                 self.progress(name, f64::from(kill) / f64::from(self.args.kills));
                 wait(self.events, self.clock, BEFORE_KILL)?;
+
                 let killed = self.clock.now();
-                cluster.nodes.entry(id).and_modify(Process::kill);
+                if let Some(node) = cluster.nodes.get_mut(&id) {
+                    node.kill();
+                }
                 self.args
                     .placement
                     .on_node_cores(|| cluster.start_missing())??;
-                self.cgroups
-                    .get(place)
-                    .map_or(Ok(()), |cgroup| cgroup.add(cluster.nodes[&id].pid()))?;
+                if let Some(cgroup) = self.cgroups.get(index) {
+                    cgroup.add(cluster.nodes[&id].pid())?;
+                }
+
                 let mut voted = None;
                 let answered = self.until_restarted(&format!("n{id}"), killed, || {
                     cluster.expect_all_alive("during a restart")?;
@@ -309,104 +346,90 @@ impl Run<'_> {
                     }
                     Ok(report.unready())
                 })?;
-                times[0].push(voted.unwrap_or(answered));
-                times[1].push(answered);
+                until_vote.push(voted.unwrap_or(answered));
+                until_answer.push(answered);
             }
             Ok(())
         })?;
-        let votes = self.median(&format!("{name}, votes"), &times[0], Some(200.0));
-        let replies = self.median(&format!("{name}, answers"), &times[1], Some(1000.0));
-        self.figure(&format!("{name}, load"), load.0, "/s", None, &load.1);
-        Ok([votes, replies])
+
+        let votes = self.median(&format!("{name}, votes"), &until_vote);
+        let answers = self.median(&format!("{name}, answers"), &until_answer);
+        self.figure(&format!("{name}, load"), load.rate, "/s", &load.note);
+        Ok(RestartTimes { votes, answers })
     }
 
-    /// Calls `unready` until it returns no reason. Returns the time since the kill in ms.
+    /// Polls until `unready` returns `None`, and returns the time since the kill in ms.
     fn until_restarted(
         &self,
         name: &str,
         killed: Instant,
         mut unready: impl FnMut() -> Result<Option<String>, Failure>,
     ) -> Result<f64, Failure> {
-        while let Some(why) = unready()? {
+        while let Some(reason) = unready()? {
             if self.clock.now().since(killed) > RESTART_TIMEOUT {
                 return Err(Failure::new(format!(
-                    "{name} is not ready {RESTART_TIMEOUT:?} after its restart: {why}"
+                    "{name} is not ready {RESTART_TIMEOUT:?} after its restart: {reason}"
                 )));
             }
-            wait(self.events, self.clock, PACE / 4)?;
+            wait(self.events, self.clock, POLL_INTERVAL / 4)?;
         }
         Ok(self.millis_since(killed))
     }
 
-    /// Compares the p99 of writes during checkpoints with that of the other writes.
+    /// Compares the p99 write latency during and between checkpoints.
     fn checkpoints(&mut self, system: &mut System, rate: f64) -> Result<(), Failure> {
         let mut busy = Vec::new();
         let duration = self.args.duration;
-        let (writes, load) = self.under_load(system, self.args.records(), rate, |cluster| {
-            let written = |report: &StatusReport| {
-                (
-                    report.node,
-                    counter(report, "tables.bytes_written")
-                        + counter(report, "node.checkpoints_saved"),
-                )
-            };
-            let began = self.clock.now();
-            let (mut asked, mut before) = (
-                began,
-                cluster
-                    .reports()
+        let load = self.under_load(system, self.args.records(), rate, |cluster| {
+            let start = self.clock.now();
+            let mut polled_at = start;
+            let mut before = checkpoint_progress(cluster);
+            while polled_at < start + duration {
+                self.progress(
+                    "checkpoints",
+                    polled_at.since(start).div_duration_f64(duration),
+                );
+                wait(self.events, self.clock, POLL_INTERVAL)?;
+
+                let from = std::mem::replace(&mut polled_at, self.clock.now());
+                let now = checkpoint_progress(cluster);
+                let has_advanced = now
                     .iter()
-                    .map(written)
-                    .collect::<BTreeMap<_, _>>(),
-            );
-            while asked < began + duration {
-                self.progress("checkpoints", asked.since(began).div_duration_f64(duration));
-                wait(self.events, self.clock, PACE)?;
-                let from = std::mem::replace(&mut asked, self.clock.now());
-                let now: BTreeMap<_, _> = cluster.reports().iter().map(written).collect();
-                if now
-                    .iter()
-                    .any(|(node, count)| before.get(node).is_some_and(|before| before < count))
-                {
-                    busy.push((from, self.clock.now()));
+                    .any(|(node, count)| before.get(node).is_some_and(|before| before < count));
+                if has_advanced {
+                    busy.push(from..self.clock.now());
                 }
                 before.extend(now);
             }
             Ok(())
         })?;
-        let [between, during] = split(&writes, &busy);
-        let mut p99 = |name, of: &Latencies| {
-            let ms = if of.count() < 100 {
-                f64::NAN
+
+        let mut during = Latencies::default();
+        let mut between = Latencies::default();
+        for write in &load.writes {
+            if write.overlaps(&busy) {
+                during.record(write.latency());
             } else {
-                of.quantile(0.99).as_secs_f64() * 1e3
-            };
-            self.figure(
-                name,
-                ms,
-                "ms",
-                None,
-                &format!("{} writes", grouped(of.count())),
-            );
-            ms
-        };
-        let ratio =
-            p99("p99 during checkpoints", &during) / p99("p99 between checkpoints", &between);
-        self.figure("p99 during against between", ratio, "x", Some(3.0), "");
-        self.figure("checkpoints, load", load.0, "/s", None, &load.1);
+                between.record(write.latency());
+            }
+        }
+
+        let during = self.p99("p99 during checkpoints", &during);
+        let between = self.p99("p99 between checkpoints", &between);
+        self.figure("p99 during against between", during / between, "x", "");
+        self.figure("checkpoints, load", load.rate, "/s", &load.note);
         Ok(())
     }
 
-    /// Calls `work` under an open loop of uniform writes. Returns the writes that have ended, and
-    /// (answered writes per second, a note for the report).
+    /// Calls `work` under an open loop of uniform writes.
     fn under_load(
         &self,
         system: &mut System,
         records: u64,
         rate: f64,
         work: impl FnOnce(&mut LocalCluster) -> Result<(), Failure>,
-    ) -> Result<(Vec<Write>, (f64, String)), Failure> {
-        // Another seed than in the closed loop, whose keys are still in the page cache.
+    ) -> Result<LoadResult, Failure> {
+        // Use a new seed, because the closed loop's keys are still in the page cache.
         let load = LoadArgs {
             seed: self.clock.now().as_nanos(),
             ..self.args.load(records)
@@ -422,6 +445,7 @@ impl Run<'_> {
             duration: ENDLESS,
             ..options
         };
+
         let (_, workload) = load.workload()?;
         let (ended, writes) = mpsc::channel();
         let stop = AtomicBool::new(false);
@@ -431,50 +455,40 @@ impl Run<'_> {
                 ended: ended.clone(),
             })
         };
-        let began = self.clock.now();
-        let (worked, loaded) = std::thread::scope(|scope| {
-            let loaded = scope.spawn(|| generator::run(&options, &requests, &mut Until(&stop)));
-            let worked = work(cluster(system));
+        let start = self.clock.now();
+        std::thread::scope(|scope| {
+            let generator = scope.spawn(|| generator::run(&options, &requests, &mut Until(&stop)));
+            let result = work(cluster(system));
             stop.store(true, Ordering::Relaxed);
-            (
-                worked,
-                loaded
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-            )
-        });
-        worked?;
-        unless_given_up(loaded)?;
+            let generated = generator
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            result?;
+            ignore_stop(generated)
+        })?;
+
         let writes: Vec<Write> = writes.try_iter().collect();
         let answered = writes.iter().filter(|write| write.is_answered).count();
-        let longest = short_time(
-            writes
-                .iter()
-                .map(|write| write.at.since(write.sent))
-                .max()
-                .unwrap_or_default(),
-        );
+        let longest = writes.iter().map(Write::latency).max().unwrap_or_default();
         let note = format!(
-            "{rate:.0} offered, longest {longest}, {} unanswered",
+            "{rate:.0} offered, longest {}, {} unanswered",
+            short_time(longest),
             writes.len() - answered
         );
-        Ok((
+        Ok(LoadResult {
             writes,
-            (
-                answered as f64 / self.clock.now().since(began).as_secs_f64(),
-                note,
-            ),
-        ))
+            rate: answered as f64 / self.clock.now().since(start).as_secs_f64(),
+            note,
+        })
     }
 
     fn disk(&mut self, cluster: &LocalCluster) {
         let mut tables = 0;
-        let mut journal = 0;
-        for directory in cluster
-            .nodes
-            .keys()
-            .filter_map(|id| cluster.config.node_dir(NodeId(*id)).ok())
-        {
+        let mut wal = 0;
+        for id in cluster.nodes.keys() {
+            let Ok(directory) = cluster.config.node_dir(NodeId(*id)) else {
+                continue;
+            };
             let files = std::fs::read_dir(directory.join("snapshots"))
                 .into_iter()
                 .flatten()
@@ -483,21 +497,21 @@ impl Run<'_> {
                 files.filter(|file| file.path().extension().is_some_and(|it| it == "tables"));
             let taken: u64 = files.map(|file| machine::disk_taken(&file.path())).sum();
             tables = tables.max(taken);
-            journal = journal.max(machine::disk_taken(&directory).saturating_sub(taken));
+            wal = wal.max(machine::disk_taken(&directory).saturating_sub(taken));
         }
+
         let data = self.args.records() * (KEY_LEN + VALUE_LEN) as u64;
         let note = format!("{} for {}", short_bytes(tables), short_bytes(data));
         self.figure(
             "disk, tables against data",
             tables as f64 / data as f64,
             "x",
-            Some(2.0),
             &note,
         );
-        self.figure("disk, journal", mib(journal), "MiB", None, "");
+        self.figure("disk, journal", mib(wal), "MiB", "");
     }
 
-    /// Gives each process a cgroup with this limit on its memory, unless `--memory-mib` is 0.
+    /// Moves each process into its own cgroup, if there is a memory limit.
     fn confine<'p>(
         &mut self,
         processes: impl Iterator<Item = &'p Process>,
@@ -505,14 +519,14 @@ impl Run<'_> {
     ) -> Result<(), Failure> {
         if let Some(controller) = &self.controller {
             self.cgroups = processes
-                .map(|it| controller.limit_memory(it.pid(), limit))
+                .map(|process| controller.limit_memory(process.pid(), limit))
                 .collect::<Result<_, _>>()?;
         }
         Ok(())
     }
 
-    /// Calls `work`, and reports the peak memory of any child process, even if `work` fails.
-    fn with_memory(
+    /// Calls `work`, and reports the peak memory of any child process even if it fails.
+    fn with_peak_memory(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
@@ -529,19 +543,14 @@ impl Run<'_> {
         });
         let result = work(self);
         drop(working);
-        self.figure(
-            "memory, anonymous",
-            sampler.join().map_or(f64::NAN, mib),
-            "MiB",
-            None,
-            "peak",
-        );
+
+        let anonymous = sampler.join().map_or(f64::NAN, mib);
+        self.figure("memory, anonymous", anonymous, "MiB", "peak");
         let total = self.cgroups.iter().filter_map(Cgroup::peak_memory).max();
         self.figure(
             "memory, total",
             total.map_or(f64::NAN, mib),
             "MiB",
-            None,
             "peak, with page cache",
         );
         result
@@ -566,37 +575,42 @@ impl Run<'_> {
         self.bar.set_message("");
     }
 
-    /// Reports the median of these times in ms, and returns it.
-    fn median(&mut self, name: &str, times: &[f64], goal: Option<f64>) -> f64 {
-        self.figure(
-            name,
-            median(times),
-            "ms",
-            goal,
-            &format!("median of {times:.0?}"),
-        );
-        median(times)
+    /// Reports and returns the median of `times`, in ms.
+    fn median(&mut self, name: &str, times: &[f64]) -> f64 {
+        let ms = median(times);
+        self.figure(name, ms, "ms", &format!("median of {times:.0?}"));
+        ms
     }
 
-    /// Prints a figure and keeps it for the JSON document. `goal` is its highest acceptable value,
-    /// and NaN stands for a figure that could not be measured.
-    fn figure(&mut self, name: &str, value: f64, unit: &str, goal: Option<f64>, note: &str) {
-        let is_met = goal.filter(|_| !value.is_nan()).map(|goal| value <= goal);
-        let verdict = is_met.map_or("unknown", |is_met| if is_met { "ok" } else { "MISSED" });
-        let against = goal.map_or_else(String::new, |goal| {
-            format!("{verdict} (goal {goal} {unit})")
-        });
+    /// Reports and returns the p99 in ms, or NaN if there are too few samples.
+    fn p99(&mut self, name: &str, latencies: &Latencies) -> f64 {
+        let ms = if latencies.count() < 100 {
+            f64::NAN
+        } else {
+            latencies.quantile(0.99).as_secs_f64() * 1e3
+        };
+        self.figure(
+            name,
+            ms,
+            "ms",
+            &format!("{} writes", grouped(latencies.count())),
+        );
+        ms
+    }
+
+    /// Prints a figure and keeps it for the JSON document. NaN means that it couldn't be measured.
+    fn figure(&mut self, name: &str, value: f64, unit: &str, note: &str) {
         let number = match value {
             _ if value.is_nan() => "-".to_owned(),
             100.0.. => grouped(value as u64),
             _ => format!("{value:.2}"),
         };
-        self.print(format!("{name:<32}{number:>9} {unit:<4} {against:<23}{note}").trim_end());
+        self.print(format!("{name:<32}{number:>9} {unit:<4} {note}").trim_end());
         self.figures
-            .push(json!({ "name": name, "value": value, "unit": unit, "goal": goal, "met": is_met, "note": note }));
+            .push(json!({ "name": name, "value": value, "unit": unit, "note": note }));
     }
 
-    /// Prints a line, on stderr if stdout is reserved for JSON.
+    /// Prints a line, to stderr if stdout is reserved for JSON.
     fn print(&self, line: &str) {
         self.bar.clear();
         if self.args.json {
@@ -613,8 +627,25 @@ fn cluster(system: &mut System) -> &mut LocalCluster {
         .expect("this command starts its own cluster")
 }
 
-/// The bytes that the first node has written to its disk, and the writes that it has executed.
-fn written(cluster: &LocalCluster) -> [f64; 2] {
+/// Returns a number for each node that grows while it writes a checkpoint.
+fn checkpoint_progress(cluster: &LocalCluster) -> BTreeMap<u32, u64> {
+    let progress = |report: &StatusReport| {
+        let bytes = counter(report, "tables.bytes_written");
+        (
+            report.node,
+            bytes + counter(report, "node.checkpoints_saved"),
+        )
+    };
+    cluster.reports().iter().map(progress).collect()
+}
+
+/// The first node's totals, or NaN where unknown.
+struct Written {
+    bytes: f64,
+    writes: f64,
+}
+
+fn written(cluster: &LocalCluster) -> Written {
     let bytes = cluster
         .nodes
         .values()
@@ -624,41 +655,46 @@ fn written(cluster: &LocalCluster) -> [f64; 2] {
         .reports()
         .first()
         .map(|report| counter(report, "applier.writes_applied"));
-    [bytes, writes].map(|count| count.map_or(f64::NAN, |count| count as f64))
+    Written {
+        bytes: bytes.map_or(f64::NAN, |bytes| bytes as f64),
+        writes: writes.map_or(f64::NAN, |writes| writes as f64),
+    }
 }
 
 fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Fails if a load has ended with an error. Being stopped by its [`Until`] observer is not an
-/// error.
-fn unless_given_up<T>(result: Result<T, GeneratorError>) -> Result<(), Failure> {
+/// Treats being stopped by [`Until`] as success.
+fn ignore_stop<T>(result: Result<T, GeneratorError>) -> Result<(), Failure> {
     match result {
         Ok(_) | Err(GeneratorError::GivenUp) => Ok(()),
         Err(error) => Err(trial::failure(error)),
     }
 }
 
-/// Latencies of the writes that overlap none of the sorted `intervals`, and of the other writes.
-fn split(writes: &[Write], intervals: &[(Instant, Instant)]) -> [Latencies; 2] {
-    let mut latencies = <[Latencies; 2]>::default();
-    for write in writes {
-        let next = intervals.get(intervals.partition_point(|(_, end)| *end < write.sent));
-        latencies[usize::from(next.is_some_and(|(start, _)| *start <= write.at))]
-            .record(write.at.since(write.sent));
-    }
-    latencies
-}
-
-/// A write that has ended.
+/// A completed write.
 struct Write {
     sent: Instant,
-    at: Instant,
+    completed: Instant,
     is_answered: bool,
 }
 
-/// A stream of requests that reports the end of each.
+impl Write {
+    fn latency(&self) -> Duration {
+        self.completed.since(self.sent)
+    }
+
+    /// Whether the write was in flight during any of the sorted `intervals`.
+    fn overlaps(&self, intervals: &[Range<Instant>]) -> bool {
+        let next = intervals.partition_point(|interval| interval.end < self.sent);
+        intervals
+            .get(next)
+            .is_some_and(|interval| interval.start <= self.completed)
+    }
+}
+
+/// Wraps a request stream to report each completion.
 struct Recorded {
     requests: Box<dyn Requests>,
     ended: Sender<Write>,
@@ -669,21 +705,16 @@ impl Requests for Recorded {
         self.requests.draw()
     }
 
-    fn ended(
-        &mut self,
-        &Ended {
-            sent, at, result, ..
-        }: &Ended<'_>,
-    ) {
+    fn ended(&mut self, ended: &Ended<'_>) {
         _ = self.ended.send(Write {
-            sent,
-            at,
-            is_answered: result.is_ok(),
+            sent: ended.sent,
+            completed: ended.at,
+            is_answered: ended.result.is_ok(),
         });
     }
 }
 
-/// An observer that ends a load once its flag is set.
+/// Stops a load once the flag is set.
 struct Until<'a>(&'a AtomicBool);
 
 impl Observer for Until<'_> {

@@ -1,4 +1,4 @@
-//! The record of operations, and its statistics.
+//! Statistics over recorded operations.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,15 +10,14 @@ use r2p2::Instant;
 /// The outcome of an answered operation.
 pub(super) const OK: &str = "ok";
 
-/// The record of one operation of an experiment. The time of an event that has not happened yet is
-/// `FAR_FUTURE`.
+/// Times that haven't happened yet are `FAR_FUTURE`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Operation {
     pub(super) client: u32,
-    /// Index of the operation's flow in the list of offered flows.
+    /// Index into the offered flows.
     pub(super) flow: u32,
     pub(super) submitted: Instant,
-    /// Time at which the first packet of the request's first transmission left the client.
+    /// When the request's first packet first left the client.
     pub(super) sent: Instant,
     pub(super) ended: Instant,
     pub(super) outcome: &'static str,
@@ -28,52 +27,53 @@ pub(super) struct Operation {
 #[derive(Clone, Debug)]
 pub struct Measurement {
     time: Duration,
-    /// Number of replies for each client that submitted an operation or got a reply.
+    /// Replies per client, for every client that submitted or completed an operation.
     answers: BTreeMap<u32, u64>,
-    /// Sorted times from the first sending to the end, for the operations sent during the span.
+    /// Sorted latencies of the operations first sent during the span.
     latencies: Vec<Duration>,
     outcomes: BTreeMap<&'static str, u64>,
     longest_hold: Duration,
 }
 
 impl Measurement {
-    /// Computes the statistics of `operations` during `span`. An unfinished operation counts as if
-    /// it ended at `now`.
+    /// Unfinished operations count as ending at `now`.
     pub(super) fn new<'a>(
         operations: impl Iterator<Item = &'a Operation>,
         span: &Range<Instant>,
         now: Instant,
     ) -> Self {
-        let (answers, latencies, outcomes, longest_hold) = Default::default();
-        let mut new = Self {
+        let mut measurement = Self {
             time: span.end.since(span.start),
-            answers,
-            latencies,
-            outcomes,
-            longest_hold,
+            answers: BTreeMap::new(),
+            latencies: Vec::new(),
+            outcomes: BTreeMap::new(),
+            longest_hold: Duration::ZERO,
         };
+
         for operation in operations {
             let has_ended = span.contains(&operation.ended);
             if has_ended || span.contains(&operation.submitted) {
-                *new.answers.entry(operation.client).or_default() +=
-                    u64::from(has_ended && operation.outcome == OK);
+                let answers = measurement.answers.entry(operation.client).or_default();
+                if has_ended && operation.outcome == OK {
+                    *answers += 1;
+                }
             }
             if has_ended {
-                *new.outcomes.entry(operation.outcome).or_default() += 1;
+                *measurement.outcomes.entry(operation.outcome).or_default() += 1;
             }
             if span.contains(&operation.sent) {
-                new.longest_hold = new
-                    .longest_hold
-                    .max(operation.sent.since(operation.submitted));
-                new.latencies
-                    .push(operation.ended.min(now).since(operation.sent));
+                let hold = operation.sent.since(operation.submitted);
+                measurement.longest_hold = measurement.longest_hold.max(hold);
+                let latency = operation.ended.min(now).since(operation.sent);
+                measurement.latencies.push(latency);
             }
         }
-        new.latencies.sort_unstable();
-        new
+
+        measurement.latencies.sort_unstable();
+        measurement
     }
 
-    /// Returns the number of operations that were answered before their clients gave up.
+    /// Returns the number of operations answered before they timed out.
     pub fn answered(&self) -> u64 {
         self.answers.values().sum()
     }
@@ -83,31 +83,31 @@ impl Measurement {
         self.answered() as f64 / self.time.as_secs_f64()
     }
 
-    /// Returns a quantile (0 to 1) of the time from the first sending of an operation to its end,
-    /// whatever its outcome was. It is zero if no operation was sent.
+    /// Returns a quantile (0 to 1) of the time from first transmission to completion, whatever the
+    /// outcome, or zero if nothing was sent.
     pub fn latency(&self, quantile: f64) -> Duration {
-        let at = (self.latencies.len() as f64 * quantile) as usize;
+        let index = (self.latencies.len() as f64 * quantile) as usize;
         self.latencies
-            .get(at)
+            .get(index)
             .or(self.latencies.last())
             .copied()
             .unwrap_or_default()
     }
 
-    /// Returns the longest time for which an operation waited in its client before it was sent.
+    /// Returns the longest time that a client held an operation before sending it.
     pub fn longest_hold(&self) -> Duration {
         self.longest_hold
     }
 
-    /// Returns Jain's index of the replies: 1 if all clients got equally many, and 1/n if one of n
-    /// clients got all. It is 0 without replies.
+    /// Returns Jain's fairness index of the replies: 1 if all clients got equally many, 1/n if one
+    /// of n got them all, and 0 if there were none.
     pub fn fairness(&self) -> f64 {
         let squares: u64 = self.answers.values().map(|count| count * count).sum();
         self.answered().pow(2) as f64 / (squares * self.answers.len() as u64).max(1) as f64
     }
 
-    /// Returns the number of operations that ended, by outcome. `full` counts those that a client
-    /// did not accept.
+    /// Counts the completed operations by outcome. `full` means that the client rejected the
+    /// submission.
     pub fn outcomes(&self) -> &BTreeMap<&'static str, u64> {
         &self.outcomes
     }

@@ -1,8 +1,8 @@
-//! Measurements of a cluster under load, in virtual time.
+//! Measures a cluster under load, in virtual time.
 //!
-//! A [`Setup`] describes a cluster whose processors, service and links have a capacity. It measures
-//! its [peak](Setup::peak), and runs a [trial](Setup::trial) in which clients offer a multiple of
-//! that. An [`Experiment`] offers any other sequence of loads.
+//! A [`Setup`] describes a cluster with limited CPU, service and link capacity. It can find its
+//! [peak](Setup::peak) and run a [trial](Setup::trial) at a multiple of that. Use an [`Experiment`]
+//! for any other sequence of loads.
 
 mod experiment;
 mod measurement;
@@ -18,55 +18,53 @@ pub use measurement::Measurement;
 
 use simulator::WorldConfig;
 
-/// Length of the shortest request of an experiment, in bytes.
+/// Minimum request size in bytes.
 pub const SHORT: usize = 32;
 
-/// Load that clients offer after an overload, as a share of the cluster's peak goodput.
+/// The load after an overload, as a fraction of the peak.
 const CALM_LOAD: f64 = 0.5;
 
-/// Time after which a trial stops waiting for the recovery.
+/// How long a trial waits for recovery.
 const RECOVERY_MAX: Duration = Duration::from_secs(8);
 
-/// Parameters of an overload experiment: a simulated cluster with limited capacity, and the
-/// requests of its clients.
+/// A simulated cluster with limited capacity, and the requests that its clients send.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Nodes, clients and links. `network.processing` is the processor time for each batch.
+    /// Nodes, clients and links. `network.processing` is the CPU time per batch.
     pub world: WorldConfig,
-    /// Processor time of a node for each datagram.
+    /// A node's CPU time per datagram.
     pub datagram_time: Duration,
-    /// Time that the service needs for each request.
+    /// The service's time per request.
     pub service_time: Duration,
     /// One-way delay between the clients and the nodes.
     pub client_distance: Duration,
-    /// One-way delay between each follower of the first leader and all other hosts.
+    /// One-way delay between each initial follower and all other hosts.
     pub follower_distance: Duration,
     /// Whether the requests read or write.
     pub class: Class,
-    /// Length of a request in bytes, at least [`SHORT`].
+    /// Request size in bytes, at least [`SHORT`].
     pub len: usize,
-    /// Length of the reply to a read in bytes, if it is above 8.
+    /// Size of a read's reply in bytes, if above 8.
     pub reply_len: u32,
 }
 
 /// The results of one [trial](Setup::trial).
 #[derive(Clone, Debug)]
 pub struct Trial {
-    /// Statistics under the offered load, measured after the clients have had time to adapt to that
-    /// load.
+    /// Statistics under load, after the clients have had time to adapt.
     pub loaded: Measurement,
-    /// Time from the end of the overload until the cluster served half its peak rate promptly.
-    /// `None` if that took more than 8 s.
+    /// How long after the overload the cluster served half its peak promptly again, or `None` if
+    /// over 8 s.
     pub recovery: Option<Duration>,
-    /// Number of terms that began during the trial.
+    /// Number of new terms during the trial.
     pub elections: u64,
     /// Number of sessions that expired.
     pub expired_sessions: u64,
 }
 
 impl Setup {
-    /// Returns a setup with three nodes and `clients` clients on a fast network. The clients send
-    /// short writes, each in its own request as in the paper. No invariant checker runs.
+    /// Creates three nodes on a fast network, without invariant checks. The clients send small
+    /// writes, one per request as in the paper.
     pub fn new(seed: u64, clients: usize, service_time: Duration) -> Self {
         let mut world = WorldConfig {
             clients,
@@ -75,7 +73,8 @@ impl Setup {
             ..WorldConfig::new(seed, 3)
         };
         world.client = ClientConfig::default();
-        (world.network.processing, world.network.in_order) = (Duration::from_micros(10), true);
+        world.network.processing = Duration::from_micros(10);
+        world.network.in_order = true;
         world.loopback = false;
         Self {
             world,
@@ -89,8 +88,7 @@ impl Setup {
         }
     }
 
-    /// Returns this setup with the defaults of real clients. They bundle several operations into
-    /// one request, and under load they send reads directly to one node.
+    /// Switches to the production client defaults: bundles, and direct reads under load.
     #[must_use]
     pub fn as_shipped(mut self) -> Self {
         let client = &mut self.world.client;
@@ -100,7 +98,7 @@ impl Setup {
         self
     }
 
-    /// Returns the flow in which all clients send the requests of this setup.
+    /// Returns a flow in which all clients send this setup's requests.
     pub fn flow(&self, pace: Pace) -> Flow {
         Flow {
             clients: 0..self.world.clients,
@@ -111,37 +109,36 @@ impl Setup {
         }
     }
 
-    /// Returns an approximate upper bound on the latency of a request of `len` bytes in an idle
-    /// cluster.
+    /// Returns a rough upper bound on the latency of a `len`-byte request in an idle cluster.
     pub fn idle_latency(&self, len: usize) -> Duration {
         let len = len + self.reply_len as usize;
-        let on_links = self
+        let transmission = self
             .world
             .network
             .bandwidth
             .map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);
-        let on_disks = if self.world.node.durable {
+        let disk = if self.world.node.durable {
             self.world.disk.latency + self.world.disk.jitter
         } else {
             Duration::ZERO
         };
-        let on_processors =
-            (self.world.network.processing + self.datagram_time * 4) * 4 + self.service_time;
-        let on_the_way = self.client_distance * 2 + self.follower_distance * 4;
-        Duration::from_secs_f64(on_links) + on_disks * 2 + on_processors + on_the_way
+        let cpu = (self.world.network.processing + self.datagram_time * 4) * 4 + self.service_time;
+        let propagation = self.client_distance * 2 + self.follower_distance * 4;
+        Duration::from_secs_f64(transmission) + disk * 2 + cpu + propagation
     }
 
-    /// Returns the time within which a cluster without overload answers nearly all requests.
+    /// Returns the latency that nearly all requests meet unless the cluster is overloaded.
     pub fn prompt(&self) -> Duration {
         TARGET_DELAY * 5 + self.idle_latency(self.len) * 4
     }
 
-    /// Measures a closed loop in which up to 16 clients, with the default timeout, together keep
-    /// `in_flight` operations in flight.
+    /// Measures a closed loop of `in_flight` operations, shared by up to 16 clients with the
+    /// default timeout.
     pub fn closed_loop(&self, in_flight: usize) -> Measurement {
         let mut setup = self.clone();
         setup.world.clients = setup.world.clients.min(16);
         setup.world.client.timeout = ClientConfig::default().timeout;
+
         let mut experiment = Experiment::new(&setup);
         let flows = [setup.flow(Pace::InFlight(in_flight))];
         let time = Duration::from_millis(50).max(self.idle_latency(self.len) * 200);
@@ -163,18 +160,17 @@ impl Setup {
         peak
     }
 
-    /// Lets the clients offer `load` times `peak` operations per second, and then half of `peak`.
+    /// Offers `load` times `peak` operations per second, and then half of `peak`.
     pub fn trial(&self, peak: f64, load: f64) -> Trial {
         let mut experiment = Experiment::new(self);
         let flows = [self.flow(Pace::Rate(peak * load))];
-        // Shares are chance unless each client has many replies.
+        // Fairness is just noise unless each client gets many replies.
         let measured = Duration::from_secs_f64(
             (100.0 * self.world.clients.min(200) as f64 / peak).clamp(0.5, 20.0),
         );
-        experiment.offer(
-            &flows,
-            Duration::from_secs(1).max(self.idle_latency(self.len) * 50),
-        );
+
+        let warm_up = Duration::from_secs(1).max(self.idle_latency(self.len) * 50);
+        experiment.offer(&flows, warm_up);
         let span = experiment.offer(&flows, measured);
         let recovery = experiment.recover(
             &self.flow(Pace::Rate(peak * CALM_LOAD)),

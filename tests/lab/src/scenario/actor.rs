@@ -1,19 +1,18 @@
-//! Clients of a scenario.
+//! A scenario's clients.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::client::{Class, Completion, Outcome, Ticket};
 
-use super::{TIMEOUT, give_up};
+use super::{TIMEOUT, time_out};
 use simulator::World;
 use simulator::registers::{Request, decode_reply};
 
-/// An operation that a client of a scenario can submit: a request to the test service `Registers`,
-/// or arbitrary bytes with their class.
+/// Something a client can submit: a request to the `Registers` service, or raw bytes with a class.
 pub trait Operation {
-    /// Returns whether the client treats this operation as a read or as a write. The service
-    /// classifies the request independently.
+    /// Whether the client treats this as a read or a write. The service classifies it
+    /// independently.
     fn class(&self) -> Class;
 
     /// Returns the request's bytes.
@@ -44,7 +43,7 @@ impl<B: Clone + Into<Bytes>> Operation for (Class, B) {
     }
 }
 
-/// Handle for a client of a scenario.
+/// A handle for one of a scenario's clients.
 #[derive(Debug)]
 pub struct ClientHandle<'a> {
     world: &'a mut World,
@@ -63,7 +62,7 @@ impl<'a> ClientHandle<'a> {
             .submit(operation.class(), operation.body())
     }
 
-    /// Submits the same operation several times at once.
+    /// Submits the same operation `count` times.
     pub fn begin_many(&mut self, count: usize, operation: impl Operation) -> Vec<Ticket> {
         (0..count)
             .map(|_| {
@@ -74,78 +73,71 @@ impl<'a> ClientHandle<'a> {
             .collect()
     }
 
-    /// Submits several operations at once, so that the client may bundle them into one request.
+    /// Submits several operations together, so that the client may bundle them.
     pub fn begin_together(
         &mut self,
         operations: impl IntoIterator<Item = impl Operation>,
     ) -> Vec<Ticket> {
-        self.world
-            .client_mut(self.number)
-            .submit_together(operations.into_iter().map(|one| (one.class(), one.body())))
+        self.world.client_mut(self.number).submit_together(
+            operations
+                .into_iter()
+                .map(|operation| (operation.class(), operation.body())),
+        )
     }
 
-    /// Returns the number of operations that have not ended.
+    /// Returns the number of pending operations.
     pub fn outstanding(&self) -> usize {
         self.world.client(self.number).outstanding()
     }
 
-    /// Gives up an operation.
+    /// Cancels an operation.
     pub fn cancel(&mut self, ticket: Ticket) {
         self.world.client_mut(self.number).cancel(ticket);
     }
 
-    /// Waits until `count` more operations have ended. Returns their completions in the order in
-    /// which they ended. Completions that an earlier call has returned do not count.
+    /// Waits for `count` more completions, and returns them in order.
     ///
     /// # Panics
-    /// If the operations do not end within [`TIMEOUT`].
+    /// Panics after [`TIMEOUT`].
     #[track_caller]
     pub fn end(&mut self, count: usize) -> Vec<Completion> {
         self.end_within(TIMEOUT, count)
     }
 
-    /// Waits like [`end`](Self::end), but with a different time limit.
+    /// Like [`end`](Self::end), with a custom time limit.
     ///
     /// # Panics
-    /// If the operations do not end within `limit`.
+    /// Panics after `limit`.
     #[track_caller]
     pub fn end_within(&mut self, limit: Duration, count: usize) -> Vec<Completion> {
         let mut done = Vec::new();
         let number = self.number;
-        let all = self.world.run_until(limit, |world| {
-            done.extend(
-                world
-                    .client_mut(number)
-                    .take_completions()
-                    .into_iter()
-                    .map(|(_, completion)| completion),
-            );
+        let completed = self.world.run_until(limit, |world| {
+            for (_, completion) in world.client_mut(number).take_completions() {
+                done.push(completion);
+            }
             done.len() >= count
         });
-        if !all {
-            give_up(
-                self.world,
-                &format!(
-                    "{count} operations of c{number} have ended ({} have)",
-                    done.len()
-                ),
-            );
+
+        if !completed {
+            let what = format!("c{number} has {count} completions (it has {})", done.len());
+            time_out(self.world, &what);
         }
         done
     }
 
-    /// Submits an operation, and returns the outcome of the client's next completion. So the client
-    /// should have no other operation outstanding.
+    /// Submits an operation and waits for its outcome. The client should have no other operation
+    /// pending, because this returns the next completion.
     #[track_caller]
     pub fn call(&mut self, operation: impl Operation) -> Outcome {
         self.begin(operation);
         self.end(1).remove(0).outcome
     }
 
-    /// Submits an operation on the registers and returns the number in its reply.
+    /// Calls the `Registers` service, and returns the number in the reply.
     ///
     /// # Panics
-    /// If the operation is not answered.
+    /// Panics if the operation fails or times out.
     #[track_caller]
     pub fn value(&mut self, request: Request) -> u64 {
         match self.call(request) {
@@ -154,43 +146,41 @@ impl<'a> ClientHandle<'a> {
         }
     }
 
-    /// Waits for the reply to the client's only outstanding operation, and returns the number in
-    /// that reply.
+    /// Waits for the client's only pending operation, and returns the number in the reply.
     ///
     /// # Panics
-    /// If the operation is not answered within `limit`.
+    /// Panics if the operation fails or takes longer than `limit`.
     #[track_caller]
     pub fn answer_within(&mut self, limit: Duration) -> u64 {
-        match self.end_within(limit, 1).remove(0).outcome {
-            Outcome::Ok(reply) => decode_reply(&reply).expect("registers answer with numbers"),
-            other => panic!("an operation ended as {other:?}"),
-        }
+        expect_value(self.end_within(limit, 1).remove(0).outcome)
     }
 
-    /// Submits an operation like [`value`](Self::value), but with a different time limit.
+    /// Like [`value`](Self::value), with a custom time limit.
     #[track_caller]
     pub fn value_within(&mut self, limit: Duration, request: Request) -> u64 {
         self.begin(request);
         self.answer_within(limit)
     }
 
-    /// Waits until `count` operations are answered, and returns the numbers in their replies, in
-    /// ascending order.
+    /// Waits for `count` replies, and returns their numbers in ascending order.
     ///
     /// # Panics
-    /// If an operation is not answered.
+    /// Panics if an operation fails or times out.
     #[track_caller]
     pub fn values(&mut self, count: usize) -> Vec<u64> {
         let mut values: Vec<u64> = Vec::new();
         for completion in self.end(count) {
-            match completion.outcome {
-                Outcome::Ok(reply) => {
-                    values.push(decode_reply(&reply).expect("registers answer with numbers"))
-                }
-                other => panic!("an operation ended as {other:?}"),
-            }
+            values.push(expect_value(completion.outcome));
         }
         values.sort_unstable();
         values
+    }
+}
+
+#[track_caller]
+fn expect_value(outcome: Outcome) -> u64 {
+    match outcome {
+        Outcome::Ok(reply) => decode_reply(&reply).expect("registers answer with numbers"),
+        other => panic!("an operation ended as {other:?}"),
     }
 }

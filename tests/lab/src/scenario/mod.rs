@@ -1,9 +1,8 @@
-//! Scripted failure scenarios: which messages are sent, which of them are lost or delayed, and what
-//! the nodes must do.
+//! Scripted failure scenarios, which control exactly which messages are lost or delayed.
 //!
-//! A [`Scenario`] is a [`World`] with additional short methods for scripts; all methods of the
-//! world are available too. All invariants are checked at every step, as in any run. A step that
-//! takes longer than [`TIMEOUT`] in virtual time panics and prints the most recent events.
+//! A [`Scenario`] dereferences to a [`World`] and adds shorthands for scripts. As in any run, all
+//! invariants are checked after every event. A wait that exceeds [`TIMEOUT`] in virtual time panics
+//! with the most recent events.
 //!
 //! ```
 //! use lab::Scenario;
@@ -19,7 +18,7 @@
 //! assert!(requests.hits() >= 2);
 //! s.stop(&requests);
 //!
-//! // The answer is late: the client retransmits, and the write takes effect only once.
+//! // The reply is late, so the client retransmits, but the write only takes effect once.
 //! let answers = s.hold("response").to(Party::Client(0));
 //! s.client(0).begin(Set(1, 7));
 //! s.until("an answer is in flight", |_| answers.hits() > 0);
@@ -36,7 +35,10 @@
 //! use r2p2::client::{Class, Outcome};
 //! use simulator::{Registers, registers::Request};
 //!
-//! let mut s = Scenario::cluster(5).clients(2).with(|config| config.network.loss = 0.01).of(Registers::default);
+//! let mut s = Scenario::cluster(5)
+//!     .clients(2)
+//!     .with(|config| config.network.loss = 0.01)
+//!     .of(Registers::default);
 //! let leader = s.elect();
 //! s.node_mut(leader).kill();
 //! let outcome = s.client(1).call((Class::Write, Request::Set(3, 1).encode()));
@@ -55,6 +57,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 pub use actor::{ClientHandle, Operation};
+use rule::Action;
 pub use rule::Rule;
 
 use simulator::registers::Request;
@@ -62,44 +65,46 @@ use simulator::streams::stream;
 use simulator::world::{DiskConfig, Program};
 use simulator::{Registers, World, WorldConfig};
 
-/// Maximum virtual time for one step of a scenario.
+/// How long one step of a scenario may take, in virtual time.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Configuration of a scenario before it starts.
+/// Builder for a [`Scenario`].
 #[derive(Clone, Debug)]
 pub struct Setup {
     config: WorldConfig,
 }
 
-/// Interval between two attempts of an operator's command in `Scenario::repeat`.
-const ATTEMPT_EVERY: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A running scripted test: a simulated `World` with helper methods for scripts. See the module
-/// documentation.
+/// A [`World`] with helpers for scripted tests. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Scenario {
     world: World,
-    /// Source of the parameters that the scenario draws.
     rng: SmallRng,
-    /// Id and term of the first leader for which the scenario has waited.
-    first: Option<(u16, Term)>,
+    first_leader: Option<FirstLeader>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct FirstLeader {
+    id: u16,
+    term: Term,
 }
 
 impl Setup {
-    /// Sets the seed, which decides everything that the scenario leaves open. The default is 1.
+    /// Sets the seed, which decides everything that the script leaves open. Defaults to 1.
     pub fn seed(mut self, seed: u64) -> Self {
         self.config.seed = seed;
         self
     }
 
-    /// Sets the number of clients. The default is 1.
+    /// Sets the number of clients. Defaults to 1.
     pub fn clients(mut self, clients: usize) -> Self {
         self.config.clients = clients;
         self
     }
 
-    /// Makes clients send every request only once, and wait for hours. Their retransmissions then
-    /// cannot hide a message that the nodes failed to send or retransmit.
+    /// Effectively disables client retransmissions and timeouts, so that they can't mask a message
+    /// that the nodes failed to send.
     pub fn clients_send_once(self) -> Self {
         self.with(|config| {
             let hour = Duration::from_secs(3600);
@@ -122,17 +127,17 @@ impl Setup {
         self
     }
 
-    /// Starts all nodes with the first of these programs; see [`World::with_programs`].
+    /// Starts all nodes with the first of `programs`; see [`World::with_programs`].
     pub fn of_programs(self, programs: Vec<Program>) -> Scenario {
         Scenario::new(World::with_programs(self.config, programs))
     }
 
-    /// Starts all nodes with registers as their service.
+    /// Starts all nodes with the [`Registers`] service.
     pub fn registers(self) -> Scenario {
         self.of(Registers::default)
     }
 
-    /// Starts all nodes, each with a service that `make` creates.
+    /// Starts all nodes with services created by `make`.
     pub fn of<M: StateMachine>(self, make: impl Fn() -> M + 'static) -> Scenario {
         Scenario::new(World::new(self.config, make))
     }
@@ -143,35 +148,33 @@ impl Scenario {
         Self {
             rng: stream(world.config().seed, "scenario", 2),
             world,
-            first: None,
+            first_leader: None,
         }
     }
 
-    /// Configures a scenario with `nodes` nodes. Their Raft clocks tick every millisecond, which
-    /// keeps elections short.
+    /// Configures a cluster of `nodes` nodes, with a 1 ms Raft tick to keep elections short.
     pub fn cluster(nodes: u16) -> Setup {
         let mut config = WorldConfig::new(1, nodes);
         config.node.timing.tick = Duration::from_millis(1);
         Setup { config }
     }
 
-    /// Returns the random number generator for the scenario's parameters. It is derived from the
-    /// scenario's seed.
+    /// Returns the RNG for the script's own choices, derived from the seed.
     pub fn rng(&mut self) -> &mut SmallRng {
         &mut self.rng
     }
 
-    /// Returns true with the probability `share`.
-    pub fn chance(&mut self, share: f64) -> bool {
-        self.rng.random_bool(share)
+    /// Returns `true` with the given probability.
+    pub fn chance(&mut self, probability: f64) -> bool {
+        self.rng.random_bool(probability)
     }
 
-    /// Draws one of these values.
+    /// Picks a random element.
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.rng.random_range(0..from.len())]
     }
 
-    /// Draws a duration from a range.
+    /// Picks a random duration in `range`.
     pub fn between(&mut self, range: RangeInclusive<Duration>) -> Duration {
         self.rng.random_range(range)
     }
@@ -179,18 +182,21 @@ impl Scenario {
     /// Waits for a leader like [`World::elect`], and remembers the first one.
     pub fn elect(&mut self) -> u16 {
         let leader = self.world.elect();
-        self.first = self.first.or(Some((leader, self.term(leader))));
+        let term = self.term(leader);
+        self.first_leader
+            .get_or_insert(FirstLeader { id: leader, term });
         leader
     }
 
-    /// Returns the id of the leader that the first [`elect`](Self::elect) or [`cast`](Self::cast)
-    /// has found.
+    /// Returns the leader found by the first [`elect`](Self::elect) or [`cast`](Self::cast).
     ///
     /// # Panics
-    /// If the scenario has not waited for a leader.
+    /// Panics if neither has been called.
     #[track_caller]
     pub fn first_leader(&self) -> u16 {
-        self.first.expect("the scenario has waited for a leader").0
+        self.first_leader
+            .expect("the scenario has waited for a leader")
+            .id
     }
 
     /// Returns the ids of all hosts.
@@ -198,33 +204,34 @@ impl Scenario {
         (1..=self.hosts()).collect()
     }
 
-    /// Returns the ids of all hosts but that of the [first leader](Self::first_leader).
+    /// Returns the ids of all hosts except the [first leader](Self::first_leader).
     pub fn followers(&self) -> Vec<u16> {
         (1..=self.hosts())
             .filter(|id| *id != self.first_leader())
             .collect()
     }
 
-    /// Checks that at most `most` terms have begun after that of the first leader.
+    /// Asserts that there have been at most `max` terms since the first leader's.
     ///
     /// # Panics
-    /// If there were more.
+    /// Panics if there were more.
     #[track_caller]
-    pub fn assert_elections_at_most(&self, most: u64) {
+    pub fn assert_elections_at_most(&self, max: u64) {
         let latest = self
             .running()
             .into_iter()
             .map(|id| self.term(id))
             .max()
             .unwrap_or(0);
-        let begun = latest.saturating_sub(self.first.map_or(0, |(_, term)| term));
+        let first = self.first_leader.map_or(0, |leader| leader.term);
+        let elections = latest.saturating_sub(first);
         assert!(
-            begun <= most,
-            "{begun} terms have begun, but {most} are enough"
+            elections <= max,
+            "{elections} new terms, but expected at most {max}"
         );
     }
 
-    /// Gives each sync of a node's disk exactly this duration.
+    /// Makes every sync of a node's disk take exactly `latency`.
     pub fn set_sync_time(&mut self, id: u16, latency: Duration) {
         self.host_mut(id).volume_mut().set_speed(DiskConfig {
             latency,
@@ -232,30 +239,29 @@ impl Scenario {
         });
     }
 
-    /// Kills all nodes, and starts them again after `down`.
+    /// Kills all nodes, and restarts them after `down`.
     pub fn restart_all(&mut self, down: Duration) {
-        self.all()
-            .into_iter()
-            .for_each(|id| self.node_mut(id).kill());
+        for id in self.all() {
+            self.node_mut(id).kill();
+        }
         self.run_for(down);
-        self.all()
-            .into_iter()
-            .for_each(|id| self.node_mut(id).start());
+        for id in self.all() {
+            self.node_mut(id).start();
+        }
     }
 
-    /// Waits for a leader and returns the ids of all running nodes: the leader first, then the
-    /// others in ascending order.
+    /// Waits for a leader, and returns it followed by the other running nodes in ascending order.
     ///
     /// # Panics
-    /// If the number of running nodes is not `N`.
+    /// Panics unless exactly `N` nodes are running.
     pub fn cast<const N: usize>(&mut self) -> [u16; N] {
         let leader = self.elect();
         let others = self.world.running().into_iter().filter(|id| *id != leader);
-        let parts: Vec<u16> = std::iter::once(leader).chain(others).collect();
-        <[u16; N]>::try_from(parts).unwrap_or_else(|parts| {
+        let ids: Vec<u16> = std::iter::once(leader).chain(others).collect();
+        <[u16; N]>::try_from(ids).unwrap_or_else(|ids| {
             panic!(
-                "the cluster has {} running nodes, but the scenario names {N}",
-                parts.len()
+                "the cluster has {} running nodes, but the scenario expects {N}",
+                ids.len()
             )
         })
     }
@@ -265,93 +271,97 @@ impl Scenario {
         ClientHandle::new(&mut self.world, number)
     }
 
-    /// Lets client 0 add to a register, and returns the new value. See [`ClientHandle::value`].
+    /// Adds to a register as client 0, and returns the new value. See [`ClientHandle::value`].
     #[track_caller]
     pub fn add(&mut self, register: u64, amount: u64) -> u64 {
         self.client(0).value(Request::Add(register, amount))
     }
 
-    /// Lets client 0 read a register. See [`ClientHandle::value`].
+    /// Reads a register as client 0. See [`ClientHandle::value`].
     #[track_caller]
     pub fn get(&mut self, register: u64) -> u64 {
         self.client(0).value(Request::Get(register))
     }
 
-    /// Drops every datagram of these kinds, named as in [`simulator::Flight::what`]. `|` separates
-    /// several kinds, and `*` stands for all. The methods of the returned rule restrict it further.
+    /// Drops all datagrams of the given kinds, or those that the returned rule is narrowed to.
+    ///
+    /// Kinds are named as in [`simulator::Flight::what`] and separated by `|`. `*` matches all.
     pub fn lose(&mut self, what: &'static str) -> Rule {
-        Rule::add(&mut self.world, what, false)
+        Rule::add(&mut self.world, what, Action::Drop)
     }
 
-    /// Holds back datagrams like [`lose`](Self::lose), until [`Scenario::release`] delivers them.
+    /// Like [`lose`](Self::lose), but holds the datagrams back for [`release`](Self::release).
     pub fn hold(&mut self, what: &'static str) -> Rule {
-        Rule::add(&mut self.world, what, true)
+        Rule::add(&mut self.world, what, Action::Hold)
     }
 
-    /// Counts the datagrams of the kinds in `what`, without affecting them. Kinds are named as for
-    /// `lose`.
+    /// Like [`lose`](Self::lose), but only counts the datagrams.
     pub fn watch(&mut self, what: &'static str) -> Rule {
-        Rule::add(&mut self.world, what, false).passing()
+        Rule::add(&mut self.world, what, Action::Count)
     }
 
-    /// Ends a rule. Datagrams that it held back are not delivered.
+    /// Removes a rule, without delivering the datagrams that it held back.
     pub fn stop(&mut self, rule: &Rule) {
         self.world.network_mut().remove_rule(rule.number());
     }
 
-    /// Ends a rule and delivers the datagrams that it held back, in the order in which they were
-    /// sent.
+    /// Removes a rule, and delivers the datagrams that it held back in their original order.
     pub fn release(&mut self, rule: &Rule) {
         self.stop(rule);
         rule.release(&mut self.world);
     }
 
-    /// Runs until a condition holds. `what` describes the condition in error messages.
+    /// Runs until `condition` holds. `what` describes it in the panic message.
     ///
     /// # Panics
-    /// If the condition does not hold within [`TIMEOUT`].
+    /// Panics after [`TIMEOUT`].
     #[track_caller]
-    pub fn until(&mut self, what: &str, is_so: impl FnMut(&World) -> bool) {
-        self.within(TIMEOUT, what, is_so);
+    pub fn until(&mut self, what: &str, condition: impl FnMut(&World) -> bool) {
+        self.within(TIMEOUT, what, condition);
     }
 
-    /// Runs like [`until`](Self::until), but with a different time limit.
+    /// Like [`until`](Self::until), with a custom time limit.
     ///
     /// # Panics
-    /// If the condition does not hold within `limit`.
+    /// Panics after `limit`.
     #[track_caller]
-    pub fn within(&mut self, limit: Duration, what: &str, mut is_so: impl FnMut(&World) -> bool) {
-        if !self.world.run_until(limit, |world| is_so(world)) {
-            give_up(&self.world, &format!("{what} (limit: {limit:?})"));
+    pub fn within(
+        &mut self,
+        limit: Duration,
+        what: &str,
+        mut condition: impl FnMut(&World) -> bool,
+    ) {
+        if !self.world.run_until(limit, |world| condition(world)) {
+            time_out(&self.world, &format!("{what} (limit: {limit:?})"));
         }
     }
 
-    /// Repeats an operator's command until it is done. `what` describes the goal in error messages.
+    /// Retries an operator command until it completes. `what` describes the goal in the panic
+    /// message.
     ///
     /// # Panics
-    /// If the command is not done within [`TIMEOUT`].
+    /// Panics after [`TIMEOUT`].
     #[track_caller]
     pub fn repeat<T>(
         &mut self,
         what: &str,
         mut attempt: impl FnMut(&mut World) -> Result<Option<T>, CommandError>,
     ) -> T {
-        let end = self.world.now() + TIMEOUT;
+        let deadline = self.world.now() + TIMEOUT;
         loop {
-            match attempt(&mut self.world) {
-                Ok(Some(done)) => return done,
-                refused if self.world.now() >= end => {
-                    give_up(
-                        &self.world,
-                        &format!("{what} (last result: {:?})", refused.map(|_| "not yet")),
-                    );
-                }
-                _ => self.world.run_for(ATTEMPT_EVERY),
+            let result = attempt(&mut self.world);
+            if let Ok(Some(done)) = result {
+                return done;
             }
+            if self.world.now() >= deadline {
+                let result = result.map(|_| "not yet");
+                time_out(&self.world, &format!("{what} (last result: {result:?})"));
+            }
+            self.world.run_for(RETRY_INTERVAL);
         }
     }
 
-    /// Waits until a node other than `old` leads and has committed an entry of its term.
+    /// Waits until a node other than `old` leads and has committed an entry in its term.
     #[track_caller]
     pub fn until_another_leads(&mut self, old: u16) -> u16 {
         self.until("another node leads", |world| {
@@ -364,8 +374,7 @@ impl Scenario {
         self.world.leader().expect("a leader was just found")
     }
 
-    /// Waits until all running nodes have the same log, have executed all of it, and have the same
-    /// state.
+    /// Waits until all running nodes have applied the same log and reached the same state.
     #[track_caller]
     pub fn converge(&mut self) {
         self.until("all logs and states are equal", |world| {
@@ -382,35 +391,36 @@ impl Scenario {
             let Some(first) = ids.first().and_then(view) else {
                 return true;
             };
-            first.0 == first.1 && ids.iter().all(|id| view(id) == Some(first))
+            let (last, applied, _) = first;
+            last == applied && ids.iter().all(|id| view(id) == Some(first))
         });
     }
 
-    /// Returns the last index of a running node's log.
+    /// Returns a running node's last log index.
     #[track_caller]
     pub fn last(&self, id: u16) -> LogIndex {
         self.running_node(id).consensus().log().last()
     }
 
-    /// Returns the commit index of a running node.
+    /// Returns a running node's commit index.
     #[track_caller]
     pub fn commit(&self, id: u16) -> LogIndex {
         self.running_node(id).consensus().commit()
     }
 
-    /// Returns the term of a running node.
+    /// Returns a running node's term.
     #[track_caller]
     pub fn term(&self, id: u16) -> Term {
         self.running_node(id).consensus().term()
     }
 
-    /// Returns the counters of a running node.
+    /// Returns a running node's counters.
     #[track_caller]
     pub fn counters(&self, id: u16) -> Counters {
         *self.running_node(id).counters()
     }
 
-    /// Returns the sum of a counter over the running nodes.
+    /// Sums a counter over the running nodes.
     pub fn total(&self, counter: fn(&Counters) -> u64) -> u64 {
         self.running()
             .into_iter()
@@ -422,7 +432,7 @@ impl Scenario {
     fn running_node(&self, id: u16) -> &hovercraft_core::Node {
         self.world
             .node(id)
-            .unwrap_or_else(|| panic!("n{id} does not run"))
+            .unwrap_or_else(|| panic!("n{id} is not running"))
     }
 }
 
@@ -441,7 +451,7 @@ impl DerefMut for Scenario {
 }
 
 #[track_caller]
-fn give_up(world: &World, what: &str) -> ! {
+fn time_out(world: &World, what: &str) -> ! {
     let recent: Vec<String> = world.observer().recent().map(ToString::to_string).collect();
     panic!(
         "timed out waiting until {what}\n{world:?}\nmost recent events:\n{}",

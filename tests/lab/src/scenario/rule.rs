@@ -12,8 +12,9 @@ use simulator::world::{
     World, aggregator_address, client_address, gateway_address, peer_address, request_address,
 };
 
-/// A rule for datagrams, in force from its creation. Each method restricts the rule further. The
-/// value may be dropped without ending the rule, or kept to query its number of hits.
+/// A rule for datagrams, which the builder methods narrow down.
+///
+/// It's active as soon as it's created, and stays active if this handle is dropped.
 #[derive(Clone)]
 pub struct Rule {
     number: u64,
@@ -21,6 +22,20 @@ pub struct Rule {
 }
 
 type Condition = Box<dyn FnMut(&Flight<'_>) -> bool>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Action {
+    #[default]
+    Drop,
+    Hold,
+    Count,
+}
+
+struct Held {
+    from: Address,
+    to: Address,
+    packet: Bytes,
+}
 
 #[derive(Default)]
 struct Shared {
@@ -32,25 +47,23 @@ struct Shared {
     which: Option<Condition>,
     every: u64,
     first: u64,
-    /// Number of datagrams that match all conditions except `every` and `first`.
+    /// Datagrams that matched all conditions except `every` and `first`.
     matching: u64,
     hits: u64,
-    passing: bool,
-    /// Datagrams that are held back, as (from, to, packet); `None` if the rule does not hold back
-    /// any.
-    held: Option<Vec<(Address, Address, Bytes)>>,
+    action: Action,
+    held: Vec<Held>,
 }
 
 impl Rule {
-    pub(super) fn add(world: &mut World, kinds: &'static str, holds: bool) -> Self {
-        let held = holds.then(Vec::new);
+    pub(super) fn add(world: &mut World, kinds: &'static str, action: Action) -> Self {
         let shared = Rc::new(RefCell::new(Shared {
             kinds,
             every: 1,
             first: u64::MAX,
-            held,
+            action,
             ..Shared::default()
         }));
+
         let rule = shared.clone();
         let number = world
             .network_mut()
@@ -78,15 +91,15 @@ impl Rule {
         self.narrow(|shared| shared.not_to.push(party.into()))
     }
 
-    /// Restricts the rule to datagrams for which `looks_so` returns true.
-    pub fn which(self, looks_so: impl FnMut(&Flight<'_>) -> bool + 'static) -> Self {
-        self.narrow(|shared| shared.which = Some(Box::new(looks_so)))
+    /// Restricts the rule to datagrams for which `condition` returns true.
+    pub fn which(self, condition: impl FnMut(&Flight<'_>) -> bool + 'static) -> Self {
+        self.narrow(|shared| shared.which = Some(Box::new(condition)))
     }
 
     /// Restricts the rule to every `n`th matching datagram.
     ///
     /// # Panics
-    /// If `n` is 0.
+    /// Panics if `n` is 0.
     pub fn every(self, n: u64) -> Self {
         assert!(
             n > 0,
@@ -100,13 +113,9 @@ impl Rule {
         self.narrow(|shared| shared.first = count)
     }
 
-    /// Returns the number of datagrams that the rule has dropped, held back or counted so far.
+    /// Returns how many datagrams the rule has dropped, held back or counted.
     pub fn hits(&self) -> u64 {
         self.shared.borrow().hits
-    }
-
-    pub(super) fn passing(self) -> Self {
-        self.narrow(|shared| shared.passing = true)
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -114,8 +123,8 @@ impl Rule {
     }
 
     pub(super) fn release(&self, world: &mut World) {
-        let held = self.shared.borrow_mut().held.as_mut().map(std::mem::take);
-        for (from, to, packet) in held.into_iter().flatten() {
+        let held = std::mem::take(&mut self.shared.borrow_mut().held);
+        for Held { from, to, packet } in held {
             world.network_mut().send_raw(from, to, packet);
         }
     }
@@ -127,32 +136,41 @@ impl Rule {
 }
 
 impl Shared {
-    fn stops(&mut self, flight: &Flight<'_>) -> bool {
-        let named = self
-            .kinds
+    fn matches(&mut self, flight: &Flight<'_>) -> bool {
+        self.kinds
             .split('|')
-            .any(|kind| kind == flight.what || kind == "*");
-        let fits = named
+            .any(|kind| kind == flight.what || kind == "*")
             && self.from.is_none_or(|from| from == flight.from)
             && self.to.is_none_or(|to| to == flight.to)
             && !self.not_from.contains(&flight.from)
             && !self.not_to.contains(&flight.to)
-            && self.which.as_mut().is_none_or(|looks_so| looks_so(flight));
-        self.matching += u64::from(fits);
-        if !fits || !self.matching.is_multiple_of(self.every) || self.hits >= self.first {
+            && self
+                .which
+                .as_mut()
+                .is_none_or(|condition| condition(flight))
+    }
+
+    /// Applies the rule, and returns whether the network should drop the datagram.
+    fn stops(&mut self, flight: &Flight<'_>) -> bool {
+        if !self.matches(flight) {
             return false;
         }
+        self.matching += 1;
+        if !self.matching.is_multiple_of(self.every) || self.hits >= self.first {
+            return false;
+        }
+
         self.hits += 1;
-        if let Some(held) = &mut self.held {
+        if self.action == Action::Hold {
             let is_inside = |party| matches!(party, Party::Node(_) | Party::Aggregator(_));
             let internal = is_inside(flight.from) && is_inside(flight.to);
-            held.push((
-                address(flight.from, internal),
-                address(flight.to, internal),
-                flight.packet.clone(),
-            ));
+            self.held.push(Held {
+                from: address(flight.from, internal),
+                to: address(flight.to, internal),
+                packet: flight.packet.clone(),
+            });
         }
-        !self.passing
+        self.action != Action::Count
     }
 }
 

@@ -1,17 +1,15 @@
-//! A phase of some runs: a follower of a new cluster misses megabytes, and catches up over a long
-//! or narrow path (docs/internals/protocol/loss.md#missing-body,
-//! docs/internals/protocol/loss.md#lost-or-reordered-append,
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+//! A phase in which a follower misses megabytes of data and catches up over a slow or distant link.
 //!
-//! The other phases move too little data to show a window that does not grow, or data that is sent
-//! twice.
+//! The other phases move too little data to expose a window that doesn't grow, or data that's sent
+//! twice. See docs/internals/protocol/loss.md#lost-or-reordered-append and
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 //!
-//! | step | budget |
+//! | Step | Budget |
 //! |---|---|
-//! | a client writes, and all nodes are there | bytes and datagrams for each write; see [`Meter`] |
-//! | a follower is absent, and the client writes on | |
-//! | the follower returns | bytes and datagrams for what it has missed; [time](CatchUp::time_max) |
-//! | durable nodes restart | memory |
+//! | A client writes to a healthy cluster | Bytes and datagrams per write; see [`Meter`] |
+//! | A follower is away while the client keeps writing | |
+//! | The follower returns | Bytes and datagrams for what it missed; [time](CatchUp::time_max) |
+//! | Durable nodes restart | Memory |
 
 use std::cell::Cell;
 use std::fmt;
@@ -23,7 +21,7 @@ use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::message::PIECE_LEN;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::CHUNK_LEN;
-use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Class, Context, LogIndex, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Outcome, Route};
 use rand::Rng;
 
@@ -35,83 +33,85 @@ use simulator::swarm::phases::budget::Meter;
 use simulator::swarm::{Options, Verdict};
 use simulator::{NetworkConfig, Party, World, WorldConfig};
 
-/// Share of the randomized simulation runs that include the catch-up phase.
+/// Fraction of runs that include this phase.
 const SHARE: f64 = 0.1;
-/// Number of writes that the client has in flight.
+/// Writes in flight.
 const PIPELINE: usize = 10;
 /// Maximum number of missed writes.
 const WRITES_MAX: usize = 1_500;
-/// Number of entries that a durable node keeps in memory. It reads older entries from its journal
-/// (write-ahead log).
+/// Entries that a durable node keeps in memory. It reads older ones from the WAL.
 const RETAINED: usize = 400;
-/// Number of entries that a node keeps in runs where the follower must catch up from a snapshot.
+/// Entries that a node keeps if the follower should need a snapshot.
 const RETAINED_BEFORE_SNAPSHOT: usize = 50;
-/// Minimum payload of a datagram in bytes, used to estimate how many datagrams a piece of a
-/// transfer takes.
+/// Lower bound on a full datagram's payload, for estimating the datagrams per piece.
 const PAYLOAD_MIN: usize = 1_200;
-/// Initial window of a catch-up transfer: the bytes that it has in flight at first
-/// (docs/internals/protocol/loss.md#lost-or-reordered-append).
-const FIRST_WINDOW: f64 = 65_536.0;
-/// Number of round trips that a catch-up needs in addition to the data transfer. They are for the
-/// challenge against replayed packets, a PeerHello, a heartbeat, finding the log's end, the
-/// snapshot offer, and the last piece.
-const PREPARATIONS: f64 = 6.0;
-/// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a
-/// heartbeat follows.
-const BEGUN_WITHIN: Duration = Duration::from_millis(110);
-/// Longest pause after a lost Append or a fetch without a reply.
-const RETRIED_WITHIN: Duration = Duration::from_millis(256);
-/// Interval, in log time, at which the nodes hash their replicated state.
-const HASHED_EVERY: Duration = Duration::from_millis(250);
-/// Factor by which a transfer may be slower than its window and its link permit.
+/// Initial window of a catch-up transfer, in bytes.
+const INITIAL_WINDOW: f64 = 65_536.0;
+/// Round trips besides the transfer itself: the anti-replay challenge, a PeerHello, a heartbeat,
+/// finding the end of the log, the snapshot offer, and the last piece.
+const SETUP_ROUND_TRIPS: f64 = 6.0;
+/// A follower retransmits its PeerHello after 100 ms, and a heartbeat follows.
+const STARTUP_TIME: Duration = Duration::from_millis(110);
+/// Longest pause after a lost Append or an unanswered Fetch.
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(256);
+/// How often the nodes hash their replicated state, in log time.
+const HASH_INTERVAL: Duration = Duration::from_millis(250);
+/// How much slower than its window and link allow a transfer may be.
 const SLACK: f64 = 1.25;
-/// Time after which a step counts as stalled.
-const STALLED_AFTER: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The data that a follower lacks.
+/// What a follower is missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Missed {
-    /// The follower lacks log entries and their request bodies.
+    /// Log entries and their bodies.
     Entries,
-    /// The follower has received the log entries, but lacks their request bodies.
+    /// Only the bodies.
     Bodies,
-    /// The follower lacks entries that the leader has already replaced with a snapshot.
+    /// Entries that the leader has already compacted into a snapshot.
     Snapshot,
 }
 
-/// Options of the catch-up phase, in which a follower misses data and then catches up. The
-/// replication mode, disks, multicast and packet encryption are those of the enclosing run.
+/// Options of the catch-up phase. Mode, durability, multicast and encryption come from the
+/// enclosing run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CatchUp {
-    /// The kind of data that the follower lacks.
+    /// What the follower misses.
     pub missed: Missed,
-    /// Amount of data that the follower misses, in bytes.
+    /// How many bytes it misses.
     pub bytes: usize,
-    /// Length of a write in bytes.
+    /// Size of a write in bytes.
     pub len: usize,
     /// One-way delay between the follower and the other nodes.
     pub distance: Duration,
     /// Bandwidth of all links in Mbit/s.
     pub megabits: u64,
-    /// Share of the datagrams to the follower that are lost.
+    /// Fraction of datagrams to the follower that are lost.
     pub loss: f64,
 }
 
 type Result<T = ()> = std::result::Result<T, Verdict>;
 
+/// The data that a follower has to receive.
+struct Backlog {
+    pieces: usize,
+    piece_len: usize,
+}
+
 impl CatchUp {
-    /// Draws the options, if the run has this phase.
+    /// Generates the options, if the run includes this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
-        draw.chance("catch-up", SHARE).then(|| Self {
-            missed: *draw.pick(
-                "missed",
-                &[
-                    Missed::Entries,
-                    Missed::Entries,
-                    Missed::Bodies,
-                    Missed::Snapshot,
-                ],
-            ),
+        if !draw.chance("catch-up", SHARE) {
+            return None;
+        }
+
+        let missed = &[
+            Missed::Entries,
+            Missed::Entries,
+            Missed::Bodies,
+            Missed::Snapshot,
+        ];
+        Some(Self {
+            missed: *draw.pick("missed", missed),
             bytes: draw.range("missed bytes", 300_000..=2_000_000),
             len: *draw.pick("missed writes", &[600, 1_000, 1_000, 4_000, 30_000]),
             distance: draw.micros("distance to catch up", 100..=40_000),
@@ -124,64 +124,54 @@ impl CatchUp {
         })
     }
 
-    /// Executes the catch-up phase. Its simulated world is stored in `slot`, so that it remains
-    /// available even after a panic.
+    /// Runs the phase. Its world is stored in `slot`, so that it's still available after a panic.
     pub(super) fn run(
         &self,
         options: &Options,
         recording: Option<RecordingConfig>,
         slot: &mut Option<World>,
     ) -> Verdict {
-        // In mode `raft` a follower gets no entry without its body.
-        let is_spread = options.cluster.mode.is_spread();
-        let phase = Self {
-            missed: if self.missed == Missed::Bodies && !is_spread {
-                Missed::Entries
-            } else {
-                self.missed
-            },
-            ..*self
-        };
+        // In `raft` mode, entries always come with their bodies.
+        let mut phase = *self;
+        if phase.missed == Missed::Bodies && !options.cluster.mode.is_spread() {
+            phase.missed = Missed::Entries;
+        }
         let state_len = if phase.missed == Missed::Snapshot {
             self.bytes
         } else {
             0
         };
+
         let config = WorldConfig {
             recording,
             ..phase.world(options)
         };
         let world = slot.insert(World::new(config, move || Ballast(state_len)));
         let result = phase.steps(world, options.seed);
-        world
-            .observer()
-            .violation()
-            .cloned()
-            .map(Verdict::Safety)
-            .or(result.err())
-            .unwrap_or(Verdict::Clean)
+
+        match world.observer().violation() {
+            Some(violation) => Verdict::Safety(violation.clone()),
+            None => result.err().unwrap_or(Verdict::Clean),
+        }
     }
 
     fn world(&self, options: &Options) -> WorldConfig {
         let mut config = WorldConfig::new(options.seed, 3);
-        (config.collect, config.unicast, config.seals) =
-            (true, options.network.unicast, options.security.seals);
-        // The other phases check safety, which would cost more here than all else.
+        config.collect = true;
+        config.unicast = options.network.unicast;
+        config.seals = options.security.seals;
+        // Leave safety to the other phases, because its checks would dominate the cost of this one.
         config.checks = false;
-        (
-            config.loopback,
-            config.network.in_order,
-            config.client.congestion_control,
-        ) = (false, true, false);
+        config.loopback = false;
+        config.network.in_order = true;
+        config.client.congestion_control = false;
         config.node.mode = if options.cluster.mode == Mode::Unreplicated {
             Mode::Hovercraft
         } else {
             options.cluster.mode
         };
-        (config.node.durable, config.aggregators) = (
-            options.disks.is_durable(),
-            options.cluster.aggregators().min(1),
-        );
+        config.node.durable = options.disks.is_durable();
+        config.aggregators = options.cluster.aggregators().min(1);
         if self.missed == Missed::Snapshot {
             config.node.limits.retention.entries_max = RETAINED_BEFORE_SNAPSHOT;
         } else if config.node.durable {
@@ -196,31 +186,60 @@ impl CatchUp {
     fn steps(&self, world: &mut World, seed: u64) -> Result {
         let leader = world.elect();
         let follower = leader % 3 + 1;
-        let is_durable = world.config().node.durable;
-        // The first writes open a session, and find the leader.
+
+        // The first writes open a session and find the leader.
         write(world, PIPELINE, 0)?;
+        self.check_healthy(world)?;
+
+        let backlog = self.miss(world, leader, follower)?;
+        let commit = world
+            .node(leader)
+            .map_or(0, |node| node.consensus().commit());
+        let is_first_lost = self.reconnect(world, follower, seed);
+        let meter = Meter::start(world);
+        self.await_catch_up(world, follower, commit, &backlog)?;
+
+        let retry_min = world.config().node.limits.fetch.retry_min;
+        let mut pieces = backlog.pieces + self.retransmissions(&backlog, retry_min);
+        // Until its log has matched, a follower discards Appends after a gap. The leader finds out
+        // two round trips later, and resends all three windows.
+        if is_first_lost.get() {
+            pieces += (7.0 * INITIAL_WINDOW / backlog.piece_len as f64) as usize;
+        }
+        let what = format!("a cluster in which n{follower} catches up ({self})");
+        meter
+            .check_transfer(world, &what, pieces, backlog.piece_len)
+            .map_err(Verdict::Safety)?;
+
+        if world.config().node.durable {
+            // Exercise the memory checker during startup.
+            world.node_mut(leader).kill();
+            world.node_mut(leader).start();
+        }
+        Ok(())
+    }
+
+    /// Checks the traffic per write while all nodes are up.
+    fn check_healthy(&self, world: &mut World) -> Result {
         let meter = Meter::start(world);
         let refused = refused_unproved(world);
         let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
         write(world, count, self.len)?;
-        // The aggregator and the followers may first meet during these writes. A packet that is
-        // refused for want of a proof is lost, so the client may have to retransmit
-        // (docs/internals/protocol/keys.md).
-        if refused_unproved(world) == refused {
-            meter
-                .check(
-                    world,
-                    "a healthy cluster",
-                    &vec![(self.len, 0); count],
-                    false,
-                )
-                .map_err(Verdict::Safety)?;
-        }
 
-        let (count, len) = self.miss(world, leader, follower)?;
-        let goal = world
-            .node(leader)
-            .map_or(0, |node| node.consensus().commit());
+        // The aggregator and followers may first meet during these writes. Packets rejected before
+        // their handshake force the client to retransmit, so the budget doesn't apply.
+        if refused_unproved(world) != refused {
+            return Ok(());
+        }
+        let writes = vec![(self.len, 0); count];
+        meter
+            .check(world, "a healthy cluster", &writes, false)
+            .map_err(Verdict::Safety)
+    }
+
+    /// Reconnects the follower over this phase's link. The returned flag is set if the first large
+    /// message to it gets lost.
+    fn reconnect(&self, world: &mut World, follower: u16, seed: u64) -> Rc<Cell<bool>> {
         world.network_mut().heal();
         world
             .network_mut()
@@ -230,125 +249,129 @@ impl CatchUp {
             ..world.config().network
         };
         world.network_mut().set_config(network);
+
         let mut rng = stream(seed, "loss in catch-up", 0);
         let loss = self.loss;
         let is_first_lost = Rc::new(Cell::new(false));
-        let noted = Rc::clone(&is_first_lost);
-        let mut long_messages = 0_u32;
-        let lacks_entries = self.missed == Missed::Entries;
+        let flag = Rc::clone(&is_first_lost);
+        let mut large_messages = 0_u32;
+        let misses_entries = self.missed == Missed::Entries;
         world.network_mut().lose_when(move |flight| {
             let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
             let is_fragment = flight.what == "fragment";
-            let is_long = flight.packet.len() > PAYLOAD_MIN / 2;
-            let begins_long = flight.to == Party::Node(follower) && is_long && !is_fragment;
-            long_messages += u32::from(begins_long);
-            // The first Append is lost with any of its datagrams.
-            if is_lost && long_messages == 1 && (begins_long || is_fragment && lacks_entries) {
-                noted.set(true);
+            let is_large = flight.packet.len() > PAYLOAD_MIN / 2;
+            let starts_message = flight.to == Party::Node(follower) && is_large && !is_fragment;
+            if starts_message {
+                large_messages += 1;
+            }
+            // Losing any fragment of the first Append loses all of it.
+            if is_lost && large_messages == 1 && (starts_message || is_fragment && misses_entries) {
+                flag.set(true);
             }
             is_lost
         });
-        let meter = Meter::start(world);
-        let begun = world.now();
+        is_first_lost
+    }
+
+    fn await_catch_up(
+        &self,
+        world: &mut World,
+        follower: u16,
+        commit: LogIndex,
+        backlog: &Backlog,
+    ) -> Result {
+        let start = world.now();
         if world.node(follower).is_none() {
             world.node_mut(follower).start();
         }
-        world.run_until(STALLED_AFTER, |world| {
+        world.run_until(STALL_TIMEOUT, |world| {
             world
                 .node(follower)
-                .is_some_and(|node| node.applied() >= goal)
+                .is_some_and(|node| node.applied() >= commit)
         });
-        let took = world.now().since(begun);
-        let time_max = self.time_max(count * len);
+
+        let took = world.now().since(start);
+        let time_max = self.time_max(backlog.pieces * backlog.piece_len);
         if took > time_max {
             return Err(Verdict::Liveness(format!(
                 "n{follower} needs {took:?} to catch up, but may take {time_max:?}: {self}"
             )));
         }
-        let what = format!("a cluster in which n{follower} catches up ({self})");
-        let mut pieces =
-            count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
-        // A follower keeps no Appends behind a gap before its log has matched
-        // (docs/internals/protocol/loss.md#lost-or-reordered-append). The leader learns that after
-        // two more round trips, and then repeats all three windows.
-        if is_first_lost.get() {
-            pieces += (7.0 * FIRST_WINDOW / len as f64) as usize;
-        }
-        meter
-            .check_transfer(world, &what, pieces, len)
-            .map_err(Verdict::Safety)?;
-        if is_durable {
-            // The checker of memory watches the start.
-            world.node_mut(leader).kill();
-            world.node_mut(leader).start();
-        }
         Ok(())
     }
 
-    /// Makes the follower miss data while the client writes. Returns the number of pieces in which
-    /// the follower will receive that data, and the length of a piece in bytes.
-    fn miss(&self, world: &mut World, leader: u16, follower: u16) -> Result<(usize, usize)> {
-        let me = Party::Node(follower);
+    /// Makes the follower miss data while the client writes.
+    fn miss(&self, world: &mut World, leader: u16, follower: u16) -> Result<Backlog> {
+        let party = Party::Node(follower);
         match self.missed {
             Missed::Bodies => {
                 _ = world.network_mut().lose_when(move |flight| {
-                    flight.to == me && flight.what == "request"
-                        || flight.from == me && flight.what == "fetch"
+                    flight.to == party && flight.what == "request"
+                        || flight.from == party && flight.what == "fetch"
                 })
             }
             _ if world.config().node.durable => world.node_mut(follower).kill(),
             _ => world.network_mut().isolate(follower, &[]),
         }
-        // The leader chooses no replier that has been silent for so long.
+
+        // Wait until the leader stops choosing the silent follower as a replier.
         world.run_for(world.config().node.timing.fresh);
         let count = (self.bytes / self.len).min(WRITES_MAX);
-        let pieces = if self.missed == Missed::Snapshot {
+        let backlog = if self.missed == Missed::Snapshot {
             write(world, 2 * RETAINED_BEFORE_SNAPSHOT, 0)?;
             world.node_mut(leader).take_snapshot();
-            (self.bytes.div_ceil(CHUNK_LEN), CHUNK_LEN)
+            Backlog {
+                pieces: self.bytes.div_ceil(CHUNK_LEN),
+                piece_len: CHUNK_LEN,
+            }
         } else {
             write(world, count, self.len)?;
             let pieces = self.len.div_ceil(PIECE_LEN);
-            // The leader sends short bodies to a follower that is out of step, which also fetches
+            // The leader sends small bodies to a follower that's out of step, which also fetches
             // them.
             let copies = if self.missed == Missed::Bodies && pieces == 1 {
                 2
             } else {
                 1
             };
-            (copies * count * pieces, self.len / pieces + ENTRY_LEN)
+            Backlog {
+                pieces: copies * count * pieces,
+                piece_len: self.len / pieces + ENTRY_LEN,
+            }
         };
-        // Nodes store a hash of their state, up to which a restart may compact the log.
+
+        // Let the nodes store a state hash, up to which a restart may compact the log.
         if world.config().node.durable {
-            world.run_for(HASHED_EVERY);
+            world.run_for(HASH_INTERVAL);
             write(world, 1, 0)?;
         }
         world.run_for(world.config().node.timing.fresh);
-        Ok(pieces)
+        Ok(backlog)
     }
 
-    /// Returns how many of `count` pieces of `len` bytes may be retransmitted.
+    /// Returns how many pieces may be retransmitted.
     ///
-    /// A lost datagram loses its whole piece. A follower that pulls its data also requests its
-    /// first window again, until a timeout that doubles from `retry_min` exceeds the round trip.
-    fn repeated(&self, count: usize, len: usize, retry_min: Duration) -> usize {
-        let lost = self.loss * (count * len.div_ceil(PAYLOAD_MIN)) as f64;
-        let asks = self.missed != Missed::Entries || self.len > PIECE_LEN;
-        let timeouts = if asks {
+    /// A lost datagram costs its whole piece. A follower that pulls its data also keeps
+    /// re-requesting the first window, until its timeout has doubled from `retry_min` past the
+    /// round-trip time.
+    fn retransmissions(&self, backlog: &Backlog, retry_min: Duration) -> usize {
+        let lost = self.loss * (backlog.pieces * backlog.piece_len.div_ceil(PAYLOAD_MIN)) as f64;
+        let pulls = self.missed != Missed::Entries || self.len > PIECE_LEN;
+        let timeouts = if pulls {
             (1.0 + (2 * self.distance).div_duration_f64(retry_min)).log2()
         } else {
             0.0
         };
-        (lost + timeouts * FIRST_WINDOW / len as f64).ceil() as usize
+        (lost + timeouts * INITIAL_WINDOW / backlog.piece_len as f64).ceil() as usize
     }
 
-    /// Returns the time limit for a follower to catch up on `bytes` bytes.
+    /// Returns the time limit for catching up on `bytes`.
     ///
-    /// The window doubles with each round trip, until the link is full. After a loss, a small
-    /// window grows by an eighth of the initial window per round trip. So `n` round trips carry
+    /// The window doubles every round trip until the link is full. After a loss, a small window
+    /// only grows by an eighth of the initial window per round trip, so `n` round trips carry
     /// `n² / 16` initial windows.
     fn time_max(&self, bytes: usize) -> Duration {
-        let windows = bytes as f64 / FIRST_WINDOW;
+        let windows = bytes as f64 / INITIAL_WINDOW;
         let growth = if self.loss > 0.0 {
             4.0 * windows.sqrt()
         } else {
@@ -356,13 +379,13 @@ impl CatchUp {
         };
         let on_link = Duration::from_secs_f64(8.0 * bytes as f64 / (self.megabits as f64 * 1e6));
         let pause = if self.loss > 0.0 || self.missed == Missed::Bodies {
-            RETRIED_WITHIN
+            RETRY_PAUSE_MAX
         } else {
             Duration::ZERO
         };
-        BEGUN_WITHIN
-            + pause
-            + ((2 * self.distance).mul_f64(PREPARATIONS + growth) + on_link).mul_f64(SLACK)
+
+        let round_trips = (2 * self.distance).mul_f64(SETUP_ROUND_TRIPS + growth);
+        STARTUP_TIME + pause + (round_trips + on_link).mul_f64(SLACK)
     }
 }
 
@@ -384,8 +407,8 @@ impl fmt::Display for CatchUp {
     }
 }
 
-/// Returns the number of packets that the nodes and the aggregator have refused, because their
-/// sender had not proved itself yet.
+/// Counts the packets that nodes and aggregators rejected because the sender hadn't proved itself
+/// yet.
 fn refused_unproved(world: &World) -> u64 {
     let Some(seals) = world.seals() else { return 0 };
     let parties = (1..=world.hosts())
@@ -407,7 +430,7 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
             world.client_mut(0).submit(Class::Write, body.clone());
             submitted += 1;
         }
-        if !world.run_until(STALLED_AFTER, |world| world.clients().has_completions()) {
+        if !world.run_until(STALL_TIMEOUT, |world| world.clients().has_completions()) {
             return Err(Verdict::Liveness(format!(
                 "a majority answers no write of {len} bytes"
             )));
@@ -426,8 +449,7 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
     Ok(())
 }
 
-/// A test service that accepts any write. Its state never changes, and has the given number of
-/// bytes.
+/// A service with a constant state of the given size, which ignores all writes.
 struct Ballast(usize);
 
 impl StateMachine for Ballast {

@@ -1,23 +1,22 @@
-//! The service for the [timelines](super::timelines) phase, and the audit of the replies that its
-//! clients get. A timeline is the part of a log that one cluster has written; a restore or a
-//! recovery begins a new one.
+//! The service for the [timelines](super::timelines) phase, and an audit of its replies.
 //!
-//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the replies of
-//! the clients with the lists of backups and replicas. It checks the promises of
+//! A [`Ledger`] appends each write's number to a list. The [`Audit`] compares the clients' replies
+//! with the lists in backups and replicas, to check the guarantees in
 //! docs/internals/protocol/clusters.md#timelines:
 //!
-//! - A restored timeline begins with the list of its backup. A recovered timeline begins with each
-//!   acknowledged write that the surviving node had.
-//! - After that, a timeline has exactly the writes that it has acknowledged. So no write of a
-//!   replaced cluster takes effect in its successor.
-//! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
-//! - A client learns that its session has ended, before another timeline answers it.
-//! - All fencing tokens of a timeline are above those of earlier timelines.
-//! - No seed repeats, in any timeline.
-//! - A timeline lets no lease begin while a lease of the previous timeline may last.
+//! - A restored timeline starts with its backup's list, and a recovered one with every acknowledged
+//!   write that the surviving node had.
+//! - After that, it contains exactly the writes that it acknowledged, so no write to a replaced
+//!   cluster takes effect in its successor.
+//! - A replaced cluster only acknowledges writes that one of its own nodes executed.
+//! - A client learns that its session has ended before another timeline answers it.
+//! - A timeline's fencing tokens are higher than those of all earlier timelines.
+//! - No seed ever repeats.
+//! - No lease starts while one from the previous timeline may still be held.
 //! - The agreed time of day keeps pace with log time, unless an operator sets it back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,21 +29,21 @@ use serde::{Deserialize, Serialize};
 
 use simulator::streams::scramble;
 
-/// Length of the leases that the service could grant. It is longer than the phase.
+/// Duration of a hypothetical lease. Longer than the phase.
 const LEASE: Duration = Duration::from_secs(60);
-/// Delay of the timer that some writes set. It is often pending when a timeline ends.
+/// Delay of the timer that some writes set, so that one is often pending when a timeline ends.
 const TIMER: Duration = Duration::from_millis(3);
-/// Maximum time by which clock corrections may set back the time of day on which the replicas agree
-/// (docs/internals/protocol/clusters.md#time-of-day, *Bound*).
+/// How far clock corrections may set back the agreed time of day. See
+/// docs/internals/protocol/clusters.md#time-of-day.
 const CORRECTION_MAX: Duration = Duration::from_millis(200);
 
-/// The result of a check. The error describes a broken promise.
+/// The error describes the violated guarantee.
 pub(super) type Checked = Result<(), String>;
 
-/// A service that lists its writes. Each request is the number of a write.
+/// A service that records its writes. A request is just the write's number.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
-    /// Each write, as (its number, its fencing token).
+    /// The number and fencing token of each write.
     lines: Vec<(u64, u64)>,
     hash: u64,
 }
@@ -53,24 +52,22 @@ pub(super) struct Ledger {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Appended {
     write: u64,
-    /// Position of the write in the ledger.
     position: usize,
-    /// Index of the entry, which the client takes from its reply.
+    /// Filled in from the client's completion.
     #[serde(skip)]
     index: LogIndex,
     token: u64,
     seed: u64,
-    /// The first fencing token of the timeline (the log of one cluster, up to a restore or
-    /// recovery). It identifies the timeline.
+    /// The timeline's first fencing token, which identifies it.
     first_token: u64,
-    /// Time until a lease of the length [`LEASE`] may begin.
+    /// Time until a [`LEASE`] may start.
     lease_wait: Duration,
-    /// Difference between the agreed time of day and log time.
+    /// Agreed time of day minus log time.
     offset: Duration,
 }
 
 impl Ledger {
-    /// Returns the numbers of all writes, in their order.
+    /// Returns the numbers of all writes, in order.
     pub(super) fn writes(&self) -> Vec<u64> {
         self.lines.iter().map(|(write, _)| *write).collect()
     }
@@ -85,8 +82,13 @@ impl StateMachine for Ledger {
         let Ok(write) = decode::<u64>(request) else {
             return;
         };
+
         let token = context.token();
         let timeline = context.timeline();
+        let offset = context
+            .wall_clock()
+            .as_nanos()
+            .saturating_sub(context.now().as_nanos());
         reply.write(&encode(&Appended {
             write,
             position: self.lines.len(),
@@ -95,13 +97,9 @@ impl StateMachine for Ledger {
             seed: context.seed(),
             first_token: timeline.first_token(),
             lease_wait: timeline.earlier_leases_end(LEASE).since(context.now()),
-            offset: Duration::from_nanos(
-                context
-                    .wall_clock()
-                    .as_nanos()
-                    .saturating_sub(context.now().as_nanos()),
-            ),
+            offset: Duration::from_nanos(offset),
         }));
+
         self.lines.push((write, token));
         self.hash = scramble(self.hash ^ write) ^ token;
         if write.is_multiple_of(3) {
@@ -120,7 +118,7 @@ impl StateMachine for Ledger {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        // The zeros give a backup a second chunk.
+        // Pad the snapshot so that a backup spans two chunks.
         [&[0; CHUNK_LEN][..], &encode(self)[..]].concat()
     }
 
@@ -130,48 +128,42 @@ impl StateMachine for Ledger {
     }
 }
 
-/// Records the replies that the clients have got, and checks them against backups and replicas. See
-/// the [module](self).
+/// Checks the clients' replies against backups and replicas. See the [module](self) documentation.
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// All timelines so far; each restore or recovery begins a new timeline. The last is the
-    /// current timeline.
+    /// Oldest first, ending with the current one.
     timelines: Vec<Timeline>,
     clients: Vec<Client>,
     /// The seeds of all acknowledged writes.
     seeds: BTreeSet<u64>,
-    /// The last entry that a node of the previous timeline has executed.
+    /// The last entry executed by any node of the previous timeline.
     previous_end: LogIndex,
 }
 
 #[derive(Debug, Default)]
 struct Timeline {
-    /// The writes that this timeline has taken over from earlier timelines, with which its ledger
-    /// begins.
+    /// The writes taken over from earlier timelines.
     inherited: Vec<u64>,
-    /// The acknowledged writes after `inherited` that a recovery must keep, by position in the
-    /// ledger. The recovery may keep more. `None` if `inherited` has all writes from earlier
-    /// timelines.
+    /// Acknowledged writes that a recovery must keep, by position; it may keep more. `None` once
+    /// `inherited` is complete.
     recovered: Option<BTreeMap<usize, u64>>,
-    /// Time at which the previous timeline has ended.
+    /// When the previous timeline ended.
     follows_at: Instant,
-    /// The replies for the writes that this timeline has acknowledged, by position in the ledger.
+    /// Acknowledged writes, by position.
     replies: BTreeMap<usize, Appended>,
-    /// The largest difference between the time of day and log time, since an operator last
-    /// confirmed the clocks.
+    /// The largest [`Appended::offset`] since an operator last confirmed the clocks.
     offset: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Client {
-    /// Number of the timeline that last answered this client; `None` before its first reply.
+    /// The timeline that last answered this client.
     timeline: Option<usize>,
-    /// Whether the client has learned, since its last reply, that its session has ended.
-    is_told: bool,
+    /// Whether it has learned since then that its session ended.
+    saw_session_end: bool,
 }
 
 impl Audit {
-    /// Creates an audit for `clients` clients, starting with the cluster's first timeline.
     pub(super) fn new(clients: usize) -> Self {
         Self {
             timelines: vec![Timeline::default()],
@@ -181,27 +173,25 @@ impl Audit {
         }
     }
 
-    /// Returns the number of the current timeline, which is the number of restores and recoveries
-    /// so far.
-    pub(super) fn present(&self) -> usize {
+    /// The current timeline's index, which is the number of restores and recoveries so far.
+    pub(super) fn current(&self) -> usize {
         self.timelines.len() - 1
     }
 
-    /// Returns whether the present timeline has answered a client.
+    /// Whether the current timeline has answered `client`.
     pub(super) fn has_answered(&self, client: usize) -> bool {
-        self.clients[client].timeline == Some(self.present())
+        self.clients[client].timeline == Some(self.current())
     }
 
-    /// Returns the length of the ledger up to the last write that the current timeline has
-    /// acknowledged.
+    /// Returns the ledger's length up to the current timeline's last acknowledged write.
     pub(super) fn acknowledged(&self) -> usize {
-        self.timelines[self.present()]
+        self.timelines[self.current()]
             .replies
             .last_key_value()
             .map_or(0, |(position, _)| position + 1)
     }
 
-    /// Ends the present timeline, and begins one from a backup of `writes`.
+    /// Starts a new timeline from a backup that contains `writes`.
     pub(super) fn restore(&mut self, now: Instant, writes: Vec<u64>) {
         self.timelines.push(Timeline {
             inherited: writes,
@@ -210,37 +200,36 @@ impl Audit {
         });
     }
 
-    /// Ends the current timeline, and begins a new timeline from a surviving node that has the log
-    /// entries up to index `kept`.
+    /// Starts a new timeline from a surviving node whose log reaches index `kept`.
     pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
         let Timeline {
             inherited, replies, ..
-        } = &self.timelines[self.present()];
+        } = &self.timelines[self.current()];
         let kept = replies.values().filter(|appended| appended.index <= kept);
         let recovered = kept
             .map(|appended| (appended.position, appended.write))
             .collect();
         self.restore(now, inherited.clone());
-        self.present_mut().recovered = Some(recovered);
+        self.current_mut().recovered = Some(recovered);
     }
 
-    /// Records the last entry that a node of the previous timeline has executed. A node that was
-    /// left behind may still learn from a late datagram that an entry is committed.
+    /// Can change after a recovery, because a delayed datagram may still tell an abandoned node
+    /// that an entry is committed.
     pub(super) fn set_previous_end(&mut self, last: LogIndex) {
         self.previous_end = last;
     }
 
-    /// Records that an operator has confirmed the clocks, so the time of day may have gone back.
+    /// Records that an operator confirmed the clocks, which may set the time of day back.
     pub(super) fn accept_time(&mut self) {
-        self.present_mut().offset = Duration::ZERO;
+        self.current_mut().offset = Duration::ZERO;
     }
 
-    /// Records that a client has learnt of the end of its session.
+    /// Records that a client learned that its session ended.
     pub(super) fn session_ended(&mut self, client: usize) {
-        self.clients[client].is_told = true;
+        self.clients[client].saw_session_end = true;
     }
 
-    /// Checks the completion of a write, which its client has got at the time `now`.
+    /// Checks a write's completion, which its client received at `now`.
     pub(super) fn completed(
         &mut self,
         now: Instant,
@@ -249,7 +238,7 @@ impl Audit {
         completion: &Completion,
     ) -> Checked {
         let appended = match &completion.outcome {
-            Outcome::ClusterReplaced if self.present() > 0 && !self.has_answered(client) => {
+            Outcome::ClusterReplaced if self.current() > 0 && !self.has_answered(client) => {
                 return Ok(());
             }
             Outcome::Ok(reply) => decode::<Appended>(reply)
@@ -263,54 +252,68 @@ impl Audit {
             index: completion.entry_index.unwrap_or(LogIndex::MAX),
             ..appended
         };
-        let is_its = |timeline: &Timeline| timeline.first_token() == Some(appended.first_token);
+
+        let is_source = |timeline: &Timeline| timeline.first_token() == Some(appended.first_token);
         let number = self
             .timelines
             .iter()
-            .position(is_its)
-            .unwrap_or(self.present());
-        let before = std::mem::replace(
-            &mut self.clients[client],
-            Client {
-                timeline: Some(number),
-                is_told: false,
-            },
-        );
-        if before
-            .timeline
-            .is_some_and(|timeline| timeline > number || timeline < number && !before.is_told)
-        {
-            return Err(format!(
-                "timeline {number} answers client {client}, which takes it for {:?}",
-                before.timeline
-            ));
-        }
-        if number < self.present() && appended.index > self.previous_end {
+            .position(is_source)
+            .unwrap_or(self.current());
+        self.check_client(client, number)?;
+        if number < self.current() && appended.index > self.previous_end {
             return Err(format!(
                 "timeline {number} acknowledges entry {}, which it has not executed",
                 appended.index
             ));
         }
+
         self.timelines[number]
             .add(now, appended)
             .map_err(|what| format!("timeline {number} {what}"))?;
         if !self.seeds.insert(appended.seed) {
             return Err(format!("write {write} has the seed of an earlier one"));
         }
-        let tokens: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
-        match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
-            Some(two) => Err(format!(
-                "a timeline has the token {}, but an earlier one had {}",
-                two[1].0, two[0].1
-            )),
-            None => Ok(()),
-        }
+        self.check_tokens()
     }
 
-    /// Checks the `writes` in a backup of the current timeline. The backup must contain the first
-    /// `promised` writes, which were acknowledged when it began.
+    /// Checks that a client only moves on to a later timeline, and only after seeing its session
+    /// end.
+    fn check_client(&mut self, client: usize, number: usize) -> Checked {
+        let current = Client {
+            timeline: Some(number),
+            saw_session_end: false,
+        };
+        let before = std::mem::replace(&mut self.clients[client], current);
+        let Some(previous) = before.timeline else {
+            return Ok(());
+        };
+
+        if previous > number || previous < number && !before.saw_session_end {
+            return Err(format!(
+                "timeline {number} answered client {client}, which expected timeline {previous}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_tokens(&self) -> Checked {
+        let ranges: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
+        for pair in ranges.windows(2) {
+            let earlier = pair[0].end();
+            let later = pair[1].start();
+            if later <= earlier {
+                return Err(format!(
+                    "a timeline has the token {later}, but an earlier one had {earlier}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a backup of the current timeline, which must include the `promised` writes
+    /// acknowledged before it started.
     pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
-        let timeline = &self.timelines[self.present()];
+        let timeline = &self.timelines[self.current()];
         let differs =
             |(position, appended): (&usize, &Appended)| writes[*position] != appended.write;
         if writes.len() < promised
@@ -325,16 +328,17 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks the ledger of a replica that has caught up, while no write is in flight.
+    /// Checks the ledger of an up-to-date replica, while no write is in flight.
     pub(super) fn check_replica(&mut self, ledger: &Ledger) -> Checked {
         let writes = ledger.writes();
-        let number = self.present();
-        let timeline = self.present_mut();
+        let number = self.current();
+        let timeline = self.current_mut();
         if let Some(kept) = timeline.recovered.take() {
             let first_token = timeline.first_token().unwrap_or(u64::MAX);
-            let earlier = &writes[..ledger
+            let earlier_len = ledger
                 .lines
-                .partition_point(|(_, token)| *token < first_token)];
+                .partition_point(|(_, token)| *token < first_token);
+            let earlier = &writes[..earlier_len];
             let is_lost = |(position, write): (&usize, &u64)| earlier.get(*position) != Some(write);
             if !earlier.starts_with(&timeline.inherited) || kept.iter().any(is_lost) {
                 return Err(format!(
@@ -343,18 +347,18 @@ impl Audit {
             }
             timeline.inherited = earlier.to_vec();
         }
+
         let own = timeline.replies.values().map(|appended| appended.write);
         let expected: Vec<u64> = timeline.inherited.iter().copied().chain(own).collect();
-        if writes == expected {
-            Ok(())
-        } else {
-            Err(format!(
+        if writes != expected {
+            return Err(format!(
                 "timeline {number} has {writes:?} instead of {expected:?}"
-            ))
+            ));
         }
+        Ok(())
     }
 
-    fn present_mut(&mut self) -> &mut Timeline {
+    fn current_mut(&mut self) -> &mut Timeline {
         self.timelines
             .last_mut()
             .expect("there is a first timeline")
@@ -362,22 +366,19 @@ impl Audit {
 }
 
 impl Timeline {
-    /// Returns the first fencing token of this timeline, or `None` if it has not answered any
-    /// client yet.
+    /// Unknown until the timeline has answered a client.
     fn first_token(&self) -> Option<u64> {
         Some(self.replies.first_key_value()?.1.first_token)
     }
 
-    /// Returns the lowest and the highest token that clients have got.
-    fn tokens(&self) -> Option<(u64, u64)> {
-        Some((
-            self.replies.first_key_value()?.1.token,
-            self.replies.last_key_value()?.1.token,
-        ))
+    /// The range of tokens that clients have received.
+    fn tokens(&self) -> Option<RangeInclusive<u64>> {
+        let (_, first) = self.replies.first_key_value()?;
+        let (_, last) = self.replies.last_key_value()?;
+        Some(first.token..=last.token)
     }
 
-    /// Checks and records a reply that has arrived at `now`. The error text lacks its subject,
-    /// which is this timeline.
+    /// Checks and records a reply. The caller prefixes the error with the timeline's name.
     fn add(&mut self, now: Instant, appended: Appended) -> Checked {
         let Appended {
             write,
@@ -391,6 +392,7 @@ impl Timeline {
                 "would grant a lease of {LEASE:?} in {lease_wait:?}, while an earlier one may last"
             ));
         }
+
         let is_newest = self.replies.range(position..).next().is_none();
         if is_newest && offset + CORRECTION_MAX < self.offset {
             return Err(format!(

@@ -1,10 +1,9 @@
-//! The project's own swarm of randomized simulation runs: its test service, and the extra phases
-//! that follow the standard phases.
+//! The project's own swarm: a test service, and extra phases that follow the standard ones.
 //!
 //! After a clean run, some seeds continue with a second cluster. They overload it ([`Overload`]),
-//! let a follower catch up ([`CatchUp`]), or stop and start its nodes in all ways ([`Starts`]).
-//! Others restore or recover it ([`Timelines`]), or replace its keys ([`Rekeying`]). Some compare
-//! execution with and without worker threads on [random logs](crate::workers::logs).
+//! let a follower catch up ([`CatchUp`]), stop and start its nodes ([`Starts`]), restore or recover
+//! it ([`Timelines`]), or rotate its keys ([`Rekeying`]). Others compare execution with and without
+//! worker threads on [random logs](crate::workers::logs).
 
 mod catch_up;
 mod ledger;
@@ -30,12 +29,12 @@ pub use rekeying::Rekeying;
 pub use starts::Starts;
 pub use timelines::Timelines;
 
-/// Executes the randomized simulation run that `seed` determines, and returns its report.
+/// Simulates the run for `seed`.
 pub fn run(seed: u64) -> Report {
     registers().run(&Case::of(seed))
 }
 
-/// Returns the verdict on a phase that has ended in `world`. `stall` says what did not finish.
+/// Returns a finished phase's verdict. `stall` describes what failed to complete, if anything.
 fn verdict_on(world: &World, stall: Option<String>) -> Verdict {
     match (world.observer().violation(), stall) {
         (Some(violation), _) => Verdict::Safety(violation.clone()),

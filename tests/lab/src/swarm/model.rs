@@ -1,4 +1,4 @@
-//! Sequential specification of one register, against which the histories of a run are checked.
+//! The sequential specification of a register, for checking linearizability.
 
 use history::linearizability::{Leaves, Model};
 
@@ -7,11 +7,11 @@ use history::linearizability::{Leaves, Model};
 pub enum RegisterOp {
     /// Returns the value.
     Get,
-    /// Sets the value. Returns the previous one.
+    /// Sets the value, and returns the previous one.
     Set(u64),
-    /// Sets the value to the second number if it equals the first. Returns the previous value.
+    /// Sets the value to the second number if it equals the first, and returns the previous one.
     Cas(u64, u64),
-    /// Adds to the value. Returns the new one.
+    /// Adds to the value, and returns the sum.
     Add(u64),
 }
 
@@ -35,7 +35,10 @@ impl Model for RegisterModel {
             RegisterOp::Cas(old, new) => (if *state == old { new } else { *state }, *state),
             RegisterOp::Add(amount) => (state.wrapping_add(amount), state.wrapping_add(amount)),
         };
-        ret.is_none_or(|ret| *ret == reply).then_some(after)
+        if ret.is_some_and(|ret| *ret != reply) {
+            return None;
+        }
+        Some(after)
     }
 
     fn observes_only(op: &RegisterOp, ret: Option<&u64>) -> bool {

@@ -1,4 +1,6 @@
-//! The phases that follow a clean run of the project's own swarm. Each has a cluster of its own.
+//! Selects and runs the extra phases that follow a clean run, each on its own cluster.
+
+use std::fmt::Write as _;
 
 use r2p2::Instant;
 use rand::Rng;
@@ -18,73 +20,79 @@ use super::timelines::Timelines;
 use crate::overload::Experiment;
 use crate::workers::logs::{self, Flaw};
 
-/// Share of the simulated runs that also compare appliers on random logs. `LOGS` is the number of
-/// logs in such a run.
+/// Fraction of runs that also compare appliers on [`LOGS`] random logs.
 const LOGS_SHARE: f64 = 0.07;
 const LOGS: usize = 8;
 
-/// The name of a feature on the command line, and the function that leaves it out.
+/// A feature's name on the command line, and the function that disables it.
 type Feature = (&'static str, fn(&mut Phases));
 
-/// All features that can be left out of the phases. The first three also exist in the rest of a
-/// run.
+/// The first three also apply to the standard phases.
 const FEATURES: &[Feature] = &[
-    ("launch-crashes", |p| {
-        p.starts.iter_mut().for_each(|starts| starts.crashes = 0.0)
+    ("launch-crashes", |phases| {
+        if let Some(starts) = &mut phases.starts {
+            starts.crashes = 0.0;
+        }
     }),
-    ("distance", |p| {
-        p.overload.iter_mut().for_each(Overload::remove_distances)
+    ("distance", |phases| {
+        if let Some(overload) = &mut phases.overload {
+            overload.remove_distances();
+        }
     }),
-    ("archives", |p| {
-        p.timelines
-            .iter_mut()
-            .for_each(|timelines| timelines.archives = false)
+    ("archives", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.archives = false;
+        }
     }),
-    ("starts", |p| p.starts = None),
-    ("lost-votes", |p| {
-        p.starts
-            .iter_mut()
-            .for_each(|starts| starts.loses_votes = false)
+    ("starts", |phases| phases.starts = None),
+    ("lost-votes", |phases| {
+        if let Some(starts) = &mut phases.starts {
+            starts.loses_votes = false;
+        }
     }),
-    ("wiped-disks", |p| {
-        p.starts.iter_mut().for_each(|starts| starts.wipes = false)
+    ("wiped-disks", |phases| {
+        if let Some(starts) = &mut phases.starts {
+            starts.wipes = false;
+        }
     }),
-    ("timelines", |p| p.timelines = None),
-    ("recoveries", |p| {
-        p.timelines
-            .iter_mut()
-            .for_each(|timelines| timelines.recovers = false)
+    ("timelines", |phases| phases.timelines = None),
+    ("recoveries", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.recovers = false;
+        }
     }),
-    ("restore-crashes", |p| {
-        p.timelines
-            .iter_mut()
-            .for_each(|timelines| timelines.crashes = false)
+    ("restore-crashes", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.crashes = false;
+        }
     }),
-    ("remnants", |p| {
-        p.timelines
-            .iter_mut()
-            .for_each(|timelines| timelines.has_remnants = false)
+    ("remnants", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.has_remnants = false;
+        }
     }),
-    ("early-clocks", |p| {
-        p.timelines
-            .iter_mut()
-            .for_each(|timelines| timelines.begins_ahead = false)
+    ("early-clocks", |phases| {
+        if let Some(timelines) = &mut phases.timelines {
+            timelines.begins_ahead = false;
+        }
     }),
-    ("rekeying", |p| p.rekeying = None),
-    ("catch-up", |p| p.catch_up = None),
-    ("logs", |p| p.has_logs = false),
-    ("overload", |p| p.overload = None),
-    ("narrow-links", |p| {
-        p.overload.iter_mut().for_each(Overload::widen_links)
+    ("rekeying", |phases| phases.rekeying = None),
+    ("catch-up", |phases| phases.catch_up = None),
+    ("logs", |phases| phases.has_logs = false),
+    ("overload", |phases| phases.overload = None),
+    ("narrow-links", |phases| {
+        if let Some(overload) = &mut phases.overload {
+            overload.widen_links();
+        }
     }),
-    ("mixed-lengths", |p| {
-        p.overload
-            .iter_mut()
-            .for_each(|overload| overload.mixes_lengths = false)
+    ("mixed-lengths", |phases| {
+        if let Some(overload) = &mut phases.overload {
+            overload.mixes_lengths = false;
+        }
     }),
 ];
 
-/// The phases of one run, in the order in which they are executed.
+/// The phases of one run, in execution order.
 #[derive(PartialEq)]
 struct Phases {
     overload: Option<Overload>,
@@ -96,7 +104,6 @@ struct Phases {
 }
 
 impl Phases {
-    /// Draws the phases of a case.
     fn draw(case: &Case) -> Self {
         let draw = Draw::new(case.seed);
         let mut phases = Self {
@@ -107,11 +114,11 @@ impl Phases {
             rekeying: Rekeying::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
-        for (_, leave_out) in FEATURES
-            .iter()
-            .filter(|(name, _)| case.overrides.leaves_out(name))
-        {
-            leave_out(&mut phases);
+
+        for (name, disable) in FEATURES {
+            if case.overrides.leaves_out(name) {
+                disable(&mut phases);
+            }
         }
         phases
     }
@@ -131,25 +138,29 @@ impl FurtherPhases for OwnPhases {
 
     fn describe(&self, case: &Case) -> String {
         let phases = Phases::draw(case);
-        let lines = [
-            phases
-                .overload
-                .map(|overload| format!("\noverload   {overload}")),
-            phases
-                .catch_up
-                .map(|catch_up| format!("\ncatch-up   {catch_up}")),
-            phases.starts.map(|starts| format!("\nstarts     {starts}")),
-            phases
-                .timelines
-                .map(|timelines| format!("\ntimelines  {timelines}")),
-            phases
-                .rekeying
-                .map(|rekeying| format!("\nrekeying   {rekeying}")),
-            phases
-                .has_logs
-                .then(|| format!("\nlogs       {LOGS} random ones, with and without workers")),
-        ];
-        lines.into_iter().flatten().collect()
+        let mut text = String::new();
+        if let Some(overload) = phases.overload {
+            _ = write!(text, "\noverload   {overload}");
+        }
+        if let Some(catch_up) = phases.catch_up {
+            _ = write!(text, "\ncatch-up   {catch_up}");
+        }
+        if let Some(starts) = phases.starts {
+            _ = write!(text, "\nstarts     {starts}");
+        }
+        if let Some(timelines) = phases.timelines {
+            _ = write!(text, "\ntimelines  {timelines}");
+        }
+        if let Some(rekeying) = phases.rekeying {
+            _ = write!(text, "\nrekeying   {rekeying}");
+        }
+        if phases.has_logs {
+            _ = write!(
+                text,
+                "\nlogs       {LOGS} random ones, with and without workers"
+            );
+        }
+        text
     }
 
     fn run(
@@ -162,35 +173,43 @@ impl FurtherPhases for OwnPhases {
         let phases = Phases::draw(case);
         let mut failure = None;
         if let Some(overload) = phases.overload {
-            failure = run_apart(
+            failure = run_phase(
                 report,
                 |slot| overload.run(options, recording, slot),
                 Experiment::world_mut,
             );
         }
-        if let Some(catch_up) = phases.catch_up.filter(|_| !report.has_failed()) {
-            failure = run_apart(
+        if let Some(catch_up) = phases.catch_up
+            && !report.has_failed()
+        {
+            failure = run_phase(
                 report,
                 |slot| catch_up.run(options, recording, slot),
                 |world| world,
             );
         }
-        if let Some(starts) = phases.starts.filter(|_| !report.has_failed()) {
-            failure = run_apart(
+        if let Some(starts) = phases.starts
+            && !report.has_failed()
+        {
+            failure = run_phase(
                 report,
                 |slot| starts.run(options, recording, slot),
                 |world| world,
             );
         }
-        if let Some(timelines) = phases.timelines.filter(|_| !report.has_failed()) {
-            failure = run_apart(
+        if let Some(timelines) = phases.timelines
+            && !report.has_failed()
+        {
+            failure = run_phase(
                 report,
                 |slot| timelines.run(options, recording, slot),
                 |world| world,
             );
         }
-        if let Some(rekeying) = phases.rekeying.filter(|_| !report.has_failed()) {
-            failure = run_apart(
+        if let Some(rekeying) = phases.rekeying
+            && !report.has_failed()
+        {
+            failure = run_phase(
                 report,
                 |slot| rekeying.run(options, recording, slot),
                 |world| world,
@@ -209,8 +228,7 @@ impl FurtherPhases for OwnPhases {
     }
 }
 
-/// Executes [random logs](logs) on appliers with and without worker threads, and checks that the
-/// results are equal.
+/// Checks that appliers with and without worker threads agree on [random logs](logs).
 fn compare_logs(seed: u64) -> Result<(), Violation> {
     let mut rng = stream(seed, "logs", 0);
     for _ in 0..LOGS {
@@ -225,24 +243,26 @@ fn compare_logs(seed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Executes a phase that has a cluster of its own, and adds the results to `report`. If the phase
-/// fails, returns its recording.
-fn run_apart<C>(
+/// Runs a phase and adds its results to `report`. Returns its recording if it fails.
+fn run_phase<C>(
     report: &mut Report,
     phase: impl FnOnce(&mut Option<C>) -> Verdict,
     world_of: fn(&mut C) -> &mut World,
 ) -> Option<Recording> {
     let mut slot = None;
+
     let watch = ErrorWatch::default();
     let verdict = panics::catch(|| watch.over(|| phase(&mut slot)));
-    let logged = watch
-        .first()
-        .map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
-    let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let verdict = match watch.first() {
+        Some(what) => Verdict::Safety(Violation::ErrorLogged { what }),
+        None => verdict.unwrap_or_else(Verdict::Panic),
+    };
     let has_failed = verdict != Verdict::Clean;
     if has_failed {
-        (report.verdict, report.recent) = (verdict, Vec::new());
+        report.verdict = verdict;
+        report.recent = Vec::new();
     }
+
     let world = world_of(slot.as_mut()?);
     report.delivered += world.network().delivered();
     report.trace ^= world.network().trace();
@@ -250,6 +270,7 @@ fn run_apart<C>(
     for (name, count) in world.counter_totals() {
         *report.tally.entry(name).or_default() += count;
     }
+
     if !has_failed {
         return None;
     }

@@ -1,9 +1,7 @@
-//! The service of the project's own swarm: registers that give replies of any length, with the
-//! requests of their clients and their model.
+//! The swarm's test service, registers with replies of any size, and its request generator.
 //!
-//! The service has two versions. The second one knows further requests, fills long replies in
-//! another way, and hashes its state differently. Some runs have a [service with schemas](typed)
-//! instead.
+//! Version 2 of the service accepts additional requests, pads replies differently, and hashes its
+//! state differently. Some runs use a [typed service](typed) instead.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -27,39 +25,37 @@ use simulator::registers::{Registers, Request, decode_reply, describe_reply, des
 use simulator::streams::scramble;
 use simulator::swarm::{Options, Schemas};
 
-/// First register that the model does not check. Sessionless writes go there, because they may take
-/// effect more than once.
+/// The model ignores registers from here on. Sessionless writes go there, because they may execute
+/// more than once.
 const UNCHECKED: u64 = 1 << 32;
 
-/// The register that only the steady-state check uses.
+/// Reserved for the steady-state check.
 const STEADY_STATE: u64 = 1 << 40;
-/// Bit in a request's tag that makes the write panic after it has changed the state.
+/// Tag bit: the write panics after changing the state.
 const PANICS: u64 = 1 << 59;
-/// Mean number of writes that panic in a run with planned panics, if all requests of the run were
-/// writes.
+/// Expected number of planned panics in a run, if all of its requests were writes.
 const PANICS_MEAN: usize = 10;
-/// Bit in the tag of a write that changes the table.
+/// Tag bit: the write changes the table.
 const ROWS: u64 = 1 << 58;
-/// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes, if its register is
-/// in the first partition.
+/// Tag bit: a write to the first partition adds [`PADDING`] to all later snapshots.
 const PADS: u64 = 1 << 60;
-/// Bit in the tag of a request that only version 2 knows.
+/// Tag bit: only version 2 accepts the request.
 const NEWER: u64 = 1 << 61;
-/// Share of the requests that only version 2 of the service knows, in a run with an upgrade.
+/// Fraction of [`NEWER`] requests in a run with an upgrade.
 const NEWER_SHARE: f64 = 0.15;
-/// Enough bytes for a snapshot of five chunks.
+/// Makes a snapshot span five chunks.
 const PADDING: usize = 33_000;
 
-/// Lengths of long replies in bytes: near the boundaries of the first packets, many packets, and
-/// more than a node sends before the client asks for the rest.
+/// Sizes near the first packet boundaries, of many packets, and beyond what a node sends before the
+/// client must ask for more.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
-/// For each mutation (a deliberate bug), the seed of a run that has found it.
+/// For each mutant, a seed that catches it.
 const RECORDED_SEEDS: &str = include_str!("mutants.txt");
 
-/// Returns the simulation of the project's own service, which `cargo lab sim` runs.
+/// Returns the simulation that `cargo lab sim` runs.
 pub fn registers() -> Simulation {
-    // All runs share the schemas, which take time to trace.
+    // Tracing the schemas is slow, so all runs share them.
     static SIMULATION: LazyLock<Simulation> = LazyLock::new(|| {
         let check = check_of(Parallel::<LongRegisters<2>, Bytewise>::default)
             .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
@@ -72,7 +68,7 @@ pub fn registers() -> Simulation {
     SIMULATION.clone()
 }
 
-/// Returns the check of a service that answers like [`LongRegisters`].
+/// Returns the check for any service that behaves like [`LongRegisters`].
 pub fn check_of<M: StateMachine>(
     new: impl Fn() -> M + Send + Sync + 'static,
 ) -> Check<M, Bytewise> {
@@ -82,12 +78,12 @@ pub fn check_of<M: StateMachine>(
             Box::new(move |rng, client| request(&options, rng, client))
         })
         .probes(|class| {
-            if class == Class::Read {
+            let request = if class == Class::Read {
                 Request::Get(STEADY_STATE)
             } else {
                 Request::Add(STEADY_STATE, 1)
-            }
-            .encode()
+            };
+            request.encode()
         })
         .describe(describe_request, describe_reply)
         .model_by_part::<RegisterModel, u64>(
@@ -98,8 +94,11 @@ pub fn check_of<M: StateMachine>(
                     Request::Cas(register, old, new) => (register, RegisterOp::Cas(old, new)),
                     Request::Add(register, amount) => (register, RegisterOp::Add(amount)),
                 };
-                // A write that panics is skipped, and takes no effect.
-                (register < UNCHECKED && tag_of(&request) & PANICS == 0).then_some((register, op))
+                // A write that panics is skipped, so it has no effect.
+                if register >= UNCHECKED || tag_of(&request) & PANICS != 0 {
+                    return None;
+                }
+                Some((register, op))
             },
             |reply| decode_reply(&reply),
         )
@@ -107,7 +106,7 @@ pub fn check_of<M: StateMachine>(
         .deterministic()
 }
 
-/// Draws a request of a client. Every request is different.
+/// Generates a client's next request, which differs from all others.
 fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
     let register = rng.random_range(0..options.workload.registers);
     let value = witness::unique(client);
@@ -115,88 +114,95 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
         .last_reply_bytes()
         .and_then(|reply| decode_reply(reply))
         .unwrap_or(0);
+
     let [get, set, cas, _] = options.workload.mix;
-    let draw = rng.random_range(0..options.workload.mix.iter().sum());
-    let key = |is_read: bool| {
-        if is_read || client.has_session() {
-            register
-        } else {
-            UNCHECKED + register
-        }
+    let target = if client.has_session() {
+        register
+    } else {
+        UNCHECKED + register
     };
-    let request = match draw {
-        draw if draw < get => Request::Get(key(true)),
-        draw if draw < get + set => Request::Set(key(false), value << 20),
-        draw if draw < get + set + cas => Request::Cas(key(false), last_seen, value << 20),
-        _ => Request::Add(key(false), rng.random_range(1..4)),
+    let request = match rng.random_range(0..options.workload.mix.iter().sum()) {
+        choice if choice < get => Request::Get(register),
+        choice if choice < get + set => Request::Set(target, value << 20),
+        choice if choice < get + set + cas => Request::Cas(target, last_seen, value << 20),
+        _ => Request::Add(target, rng.random_range(1..4)),
     };
+
+    let len_min = request_len(options, rng, client);
+    let reply_len = reply_len(options, client, &request);
+    let flags = tag_flags(options, client, &request, value);
+    tagged(&request, len_min, reply_len, value | flags).into()
+}
+
+/// Picks the size to pad a request to.
+fn request_len(options: &Options, rng: &mut SmallRng, client: &SimulatedClient) -> usize {
     let large = rng.random_bool(options.workload.large);
     let oversized = rng.random_bool(options.workload.oversized);
     let len = match rng.random_range(1_500..3_000) {
-        // As long as the nodes accept.
+        // The largest that the nodes accept.
         len if len % 16 == 0 => options.limits.request_max,
         len if len % 16 < 4 => len * options.limits.request_max / 3_000,
         len => len,
     };
-    let len_min = match (oversized, large) {
-        (true, _) if client.has_session() => options.limits.request_max + 1,
-        (_, true) => len,
-        (_, false) => 0,
-    };
-    // A worker without a log executes copies that the network has made. The parts of two long
-    // replies may then be mixed, if their client has neither a session nor a key.
+
+    if oversized && client.has_session() {
+        options.limits.request_max + 1
+    } else if large {
+        len
+    } else {
+        0
+    }
+}
+
+fn reply_len(options: &Options, client: &mut SimulatedClient, request: &Request) -> usize {
+    // An unreplicated server executes duplicated requests twice. A client with neither a session
+    // nor a key could then mix up parts of the two replies.
     let is_bare = !client.has_session() && !options.security.seals;
     let may_mix = is_bare
         && options.cluster.mode == Mode::Unreplicated
         && options.network.links.duplicate > 0.0;
-    let reply_len = if client.details().random_bool(options.workload.long_replies) && !may_mix {
-        *REPLY_LENS
-            .choose(client.details())
-            .expect("the list is not empty")
-    } else {
-        REPLY_MIN
-    };
-    // Every node executes copies of a sessionless read.
-    let reply_len = if is_bare && matches!(request, Request::Get(_)) {
-        REPLY_MIN
-    } else {
-        reply_len
-    };
-    let witnessed = witness::draw_bits(options, client.details());
-    // The operator skips entries only until all operations with a session have ended.
-    let may_panic = options.panics() && client.has_session() && !matches!(request, Request::Get(_));
-    let is_chosen = || {
-        scramble(options.seed ^ value) as usize
-            % (options.clients.with_sessions * options.workload.operations)
-            < PANICS_MEAN
-    };
-    let panics = if may_panic && is_chosen() { PANICS } else { 0 };
-    let pads = if options.service.large_states {
-        PADS
-    } else {
-        0
-    };
-    let rows = if options.service.tables.is_some() {
-        ROWS
-    } else {
-        0
-    };
-    let newer = if options.upgrades() && client.details().random_bool(NEWER_SHARE) {
-        NEWER
-    } else {
-        0
-    };
-    tagged(
-        &request,
-        len_min,
-        reply_len,
-        value | witnessed | panics | pads | newer | rows,
-    )
-    .into()
+    if !client.details().random_bool(options.workload.long_replies) || may_mix {
+        return REPLY_MIN;
+    }
+
+    let len = *REPLY_LENS
+        .choose(client.details())
+        .expect("the list is not empty");
+    // Any node executes duplicates of a sessionless read.
+    if is_bare && matches!(request, Request::Get(_)) {
+        return REPLY_MIN;
+    }
+    len
 }
 
-/// Returns a request that wants a reply of `reply_len` bytes, with a tag at its end. The tag makes
-/// it different from all other requests.
+fn tag_flags(
+    options: &Options,
+    client: &mut SimulatedClient,
+    request: &Request,
+    value: u64,
+) -> u64 {
+    let mut flags = witness::random_bits(options, client.details());
+
+    // The operator only skips entries until all operations with a session have completed.
+    if options.panics() && client.has_session() && !matches!(request, Request::Get(_)) {
+        let operations = options.clients.with_sessions * options.workload.operations;
+        if scramble(options.seed ^ value) as usize % operations < PANICS_MEAN {
+            flags |= PANICS;
+        }
+    }
+    if options.service.large_states {
+        flags |= PADS;
+    }
+    if options.service.tables.is_some() {
+        flags |= ROWS;
+    }
+    if options.upgrades() && client.details().random_bool(NEWER_SHARE) {
+        flags |= NEWER;
+    }
+    flags
+}
+
+/// Encodes and pads `request`, then appends the desired reply size and a unique tag.
 fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<u8> {
     let mut body = request.encode().to_vec();
     body.resize(body.len().max(len_min.saturating_sub(16)), 0);
@@ -205,34 +211,34 @@ fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<
     body
 }
 
-/// Minimum length of a reply: the value of the register, and the hash of the [`Witness`].
+/// The register's value plus the [`Witness`] hash.
 const REPLY_MIN: usize = 16;
-/// Maximum length of a reply that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Pads `reply` to the length that `request` asks for, with at least one 8-byte word. Each word is
-/// `hash` plus a multiple of the active service version, so no part of one reply is valid in
-/// another reply.
-fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
+/// Pads `reply` to the size that `request` asks for, by at least one word.
+///
+/// The words derive from `hash` and the active version, so no part of one reply is valid in
+/// another.
+fn lengthen(request: &[u8], hash: u64, version: u32, reply: &mut Reply) {
     let wanted = request
         .len()
         .checked_sub(16)
         .and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
-    // Requests of the steady-state check state no length.
+    // The steady-state check's requests don't specify a size.
     let wanted = if wanted > REPLY_MAX {
         REPLY_MIN
     } else {
         wanted.max(REPLY_MIN)
     };
+
     let words: Vec<[u8; 8]> = (1..wanted.div_ceil(8) as u64)
         .map(|word| hash.wrapping_add(word * u64::from(version)).to_be_bytes())
         .collect();
     reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
-/// [`Registers`] that give replies of any length, set timers, send messages and panic on request.
-/// `VERSION` is the version of the service.
+/// [`Registers`] that can also send large replies, set timers, send events and panic.
 #[derive(Clone, Debug, Default)]
 pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,
@@ -242,12 +248,13 @@ pub struct LongRegisters<const VERSION: u32> {
 }
 
 impl<const VERSION: u32> LongRegisters<VERSION> {
-    /// Executes a write on the partition of its register. `hash` is the combined hash of the
-    /// `Witness` of each partition that the request uses.
+    /// Executes a write on its register's partition. `hash` combines the [`Witness`] of every
+    /// partition involved.
     fn write(&mut self, hash: u64, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let tag = tag_of(request);
-        self.is_padded |=
-            tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
+        if tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64) {
+            self.is_padded = true;
+        }
         self.registers.apply(request, context, reply);
         if tag & ROWS != 0 {
             self.rows.write(tag, context);
@@ -255,22 +262,20 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
         assert!(tag & PANICS == 0, "{PLANNED_PANIC}");
         lengthen(
             request,
-            (hash ^ self.rows.read(tag), context.version()),
+            hash ^ self.rows.read(tag),
+            context.version(),
             reply,
         );
     }
 
-    /// Executes a read on the partition of its register. `hash` is the combined hash of the
-    /// `Witness` of each partition that the request uses.
+    /// The counterpart of [`Self::write`] for reads.
     fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        if !refuses(context, request, reply) {
-            self.registers.query(request, context, reply);
-            lengthen(
-                request,
-                (hash ^ self.rows.read(tag_of(request)), context.version()),
-                reply,
-            );
+        if refuses(context, request, reply) {
+            return;
         }
+        self.registers.query(request, context, reply);
+        let hash = hash ^ self.rows.read(tag_of(request));
+        lengthen(request, hash, context.version(), reply);
     }
 
     fn witness(&mut self) -> &mut Witness {
@@ -278,8 +283,7 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     }
 }
 
-/// Refuses `request` if the active version of the service does not know it. Returns `true` if the
-/// request was refused.
+/// Refuses `request` and returns `true` if it's too new for the active version.
 fn refuses(context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
     let is_unknown = context.version() < 2 && tag_of(request) & NEWER != 0;
     if is_unknown {
@@ -298,7 +302,7 @@ fn register_of(request: &[u8]) -> u64 {
     request.get(..16).map_or(0, tag_of)
 }
 
-/// The tag of a request decides its cost, and whether it claims a second partition.
+/// A request's tag determines its cost, and whether it claims a second partition.
 impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
     const PARTITIONS: usize = witness::PARTITIONS;
 
@@ -315,9 +319,10 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
     }
 
     fn read_view(&self) -> Option<Self> {
-        self.state_hash()
-            .filter(|hash| hash % 3 > 0)
-            .map(|_| self.clone())
+        if self.state_hash()? % 3 == 0 {
+            return None;
+        }
+        Some(self.clone())
     }
 
     fn apply_across(
@@ -362,7 +367,8 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         Registers::classify(request)
     }
 
-    /// The versions disagree, so replicas would diverge if they did not obey the leader's mark.
+    /// The versions disagree on purpose, so replicas diverge unless they follow the leader's
+    /// decision.
     fn allow_over_quota(request: &[u8]) -> bool {
         scramble(tag_of(request)) % 3 == u64::from(VERSION)
     }
@@ -388,11 +394,11 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.witness.call_back(client, None, context);
+        self.witness.record_session(client, None, context);
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.witness.call_back(client, Some(reason), context);
+        self.witness.record_session(client, Some(reason), context);
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -407,13 +413,16 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
             &self.witness,
             &self.rows,
         )));
-        snapshot.resize(snapshot.len() + if self.is_padded { PADDING } else { 0 }, 0);
+        if self.is_padded {
+            snapshot.resize(snapshot.len() + PADDING, 0);
+        }
         snapshot
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.is_padded = snapshot.len() > PADDING;
-        let state = &snapshot[..snapshot.len() - if self.is_padded { PADDING } else { 0 }];
+        let padding = if self.is_padded { PADDING } else { 0 };
+        let state = &snapshot[..snapshot.len() - padding];
         let registers: Vec<u8>;
         (registers, self.witness, self.rows) = decode(state)?;
         self.registers.restore(&registers)
@@ -431,7 +440,8 @@ mod tests {
             reply.write(&5u64.to_be_bytes());
             lengthen(
                 &tagged(&Request::Get(1), 0, wanted, 7),
-                (u64::MAX / 3, 1),
+                u64::MAX / 3,
+                1,
                 &mut reply,
             );
             assert_eq!(

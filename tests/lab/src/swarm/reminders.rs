@@ -1,7 +1,7 @@
-//! The part of the swarm's service that sets timers and sends messages to clients.
+//! The part of the test service that sets timers and sends events.
 //!
-//! It keeps its own list of its timers, and panics if one fires early, late, twice or out of order
-//! (docs/internals/protocol/invariants.md#timers-fire-once).
+//! It tracks its own timers, and panics if one fires early, late, twice or out of order. See
+//! docs/internals/protocol/invariants.md#timers-fire-once.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +11,29 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
-/// Number of timer ids. With so few, pending timers are often replaced or cancelled.
+/// Few enough timer ids that pending timers are often replaced or cancelled.
 const IDS: u64 = 8;
-/// Timers are due at multiples of this interval, in nanoseconds, so that some are due together.
+/// Deadlines are multiples of this many nanoseconds, so that some coincide.
 const GRID: u64 = 4_000_000;
-/// Number of messages in a flood. It exceeds the number that nodes keep for a session.
+/// More events than the nodes keep for a session.
 const FLOOD: u64 = 1_030;
 
-/// The timers of one partition, as the service expects them.
+/// The timers that one partition expects.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Reminders {
-    /// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
+    /// Each timer's deadline in nanoseconds and the client to notify, by id.
     pending: BTreeMap<u64, (u64, ClientId)>,
-    /// Whether a pending timer is allowed to be lost, because an operator skips entries.
+    /// Timers may get lost when an operator skips entries.
     may_lose: bool,
 }
 
 impl Reminders {
-    /// Stops expecting that each timer fires.
-    pub(super) fn permit_losses(&mut self) {
+    pub(super) fn allow_losses(&mut self) {
         self.may_lose = true;
     }
 
-    /// Sets or cancels a timer, or sends messages to `client`. The choice is random, seeded by the
-    /// log entry and `seed`. If it has set a timer, returns the timer's id and due time.
+    /// Randomly sets a timer, cancels one, or sends events to `client`, depending on the log entry
+    /// and `seed`. Returns the id and deadline of the timer that it set, if any.
     pub(super) fn act(
         &mut self,
         client: ClientId,
@@ -46,7 +45,7 @@ impl Reminders {
         let now = context.now().as_nanos();
         let (count, words) = match rng.random_range(0..1_000) {
             0..400 => {
-                // The first of these times has passed.
+                // The earliest choice is in the past.
                 let at = (now / GRID + rng.random_range(0..5u64).pow(2)) * GRID;
                 context
                     .set_timer(id, Instant::from_nanos(at))
@@ -64,7 +63,7 @@ impl Reminders {
                 return None;
             }
             500 => (FLOOD, 1),
-            // Longer than any reply, and longer than a packet.
+            // Larger than any reply, and larger than a packet.
             501..510 => (1, 8_200),
             510..550 => (1, 400),
             _ => (rng.random_range(1..=3), 1),
@@ -75,10 +74,12 @@ impl Reminders {
         None
     }
 
-    /// Handles the expiry of timer `id`. If that sets another timer, returns the new timer's id and
-    /// due time.
+    /// Handles timer `id`, and returns any new timer like [`Self::act`].
     pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
-        while let Some(lost) = self.due(context).filter(|due| *due != id && self.may_lose) {
+        while self.may_lose
+            && let Some(lost) = self.due(context)
+            && lost != id
+        {
             self.pending.remove(&lost);
         }
         assert_eq!(
@@ -90,17 +91,22 @@ impl Reminders {
         self.act(client, id, context)
     }
 
-    /// Checks that all timers have fired that are due before a request.
+    /// Checks that all timers due before this request have fired.
     pub(super) fn check(&self, context: &QueryContext) {
-        assert_eq!(
-            self.due(context).filter(|_| !self.may_lose),
-            None,
-            "this timer is due, but has not fired"
-        );
+        if !self.may_lose {
+            assert_eq!(
+                self.due(context),
+                None,
+                "this timer is due, but has not fired"
+            );
+        }
     }
 
     fn due(&self, context: &QueryContext) -> Option<u64> {
         let (at, id) = self.pending.iter().map(|(id, (at, _))| (*at, *id)).min()?;
-        (at <= context.now().as_nanos()).then_some(id)
+        if at > context.now().as_nanos() {
+            return None;
+        }
+        Some(id)
     }
 }

@@ -1,5 +1,5 @@
-//! The table of the swarm's service, in the runs that have one
-//! (docs/internals/protocol/snapshots.md#tables).
+//! The test service's table, in runs that have one. See
+//! docs/internals/protocol/snapshots.md#tables.
 
 use std::collections::BTreeMap;
 
@@ -8,47 +8,46 @@ use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
 use simulator::streams::scramble;
 
-/// Number of different keys. It is small, so that writes hit both deleted and existing rows.
+/// Few enough keys that writes hit both deleted and existing rows.
 const KEYS: u64 = 12;
 
-/// Minimum number of changes at which a clone of a table shares them with the original instead of
-/// copying them.
+/// From this many changes on, a table's clone shares them instead of copying them.
 const SHARED_FROM: u64 = 129;
 
-/// Number of consecutive deleted rows that a scan remembers as a gap, which later scans skip.
+/// A scan remembers this many consecutive deleted rows as a gap, for later scans to skip.
 const GAP_ROWS: u64 = 16;
 
-/// The table of one partition. The first write that asks for it creates it.
+/// One partition's table, created by the first write.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Rows(Option<Table<u64, u64>>);
 
 impl Rows {
-    /// Writes one row and may delete one, as `tag` decides. Now and then it drops the table,
-    /// replaces it by a clone, or makes further changes in a transaction.
+    /// Writes a row and may delete another, depending on `tag`. Occasionally it drops the table,
+    /// replaces it with a clone, or runs a transaction.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) {
         let choice = scramble(tag);
         let table = self.0.get_or_insert_default();
-        let [first, second] = [choice % KEYS, (choice >> 8) % KEYS];
-        table.put(
-            &first,
-            &table.get(&second).unwrap_or(0).wrapping_add(choice),
-        );
+        let first = choice % KEYS;
+        let second = (choice >> 8) % KEYS;
+        let value = table.get(&second).unwrap_or(0).wrapping_add(choice);
+        table.put(&first, &value);
         match choice >> 58 {
             0 => self.0 = None,
             1 => *table = table.clone(),
             2..32 => _ = table.delete(&second),
-            32 if choice % 4 == 0 => delete_while_shared(table, second),
+            32 if choice.is_multiple_of(4) => delete_while_shared(table, second),
             33..48 => transact(table, choice, context),
             _ => {}
         }
     }
 
-    /// Returns a hash of the results of a lookup and a range scan, at a key that is derived from
-    /// `tag`.
+    /// Hashes the results of a lookup and a range scan at a key derived from `tag`.
     pub(super) fn read(&self, tag: u64) -> u64 {
-        let (Some(table), key) = (&self.0, (scramble(tag) >> 16) % KEYS) else {
+        let Some(table) = &self.0 else {
             return 0;
         };
+
+        let key = (scramble(tag) >> 16) % KEYS;
         let rows = table
             .range(key..)
             .take(3)
@@ -59,9 +58,9 @@ impl Rows {
     }
 
     pub(super) fn prefetch(&self, tag: u64) {
-        self.0
-            .iter()
-            .for_each(|table| table.prefetch(&(scramble(tag) % KEYS)));
+        if let Some(table) = &self.0 {
+            table.prefetch(&(scramble(tag) % KEYS));
+        }
     }
 
     pub(super) fn hash(&self) -> u64 {
@@ -69,8 +68,7 @@ impl Rows {
     }
 }
 
-/// Changes rows in nested transactions, either of which may fail, and compares the result with a
-/// model.
+/// Changes rows in two nested transactions, either of which may fail, and checks the result.
 fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>) {
     let [first, second, third] = [16, 24, 32].map(|shift| (choice >> shift) % KEYS);
     let result_of = |bit: u32| {
@@ -80,7 +78,8 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
             Err(())
         }
     };
-    let [inner, outer] = [40, 41].map(result_of);
+    let inner = result_of(40);
+    let outer = result_of(41);
 
     let mut expected: BTreeMap<u64, u64> = table.range(..).collect();
     if outer.is_ok() {
@@ -101,8 +100,10 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
             inner
         });
         table.delete(&third);
-        // The reminders own the timers, so only a transaction that fails may touch them.
-        if let (Err(()), Some((_, id))) = (outer, timers.iter().next()) {
+        // `Reminders` owns the timers, so only a transaction that rolls back may touch them.
+        if outer.is_err()
+            && let Some((_, id)) = timers.iter().next()
+        {
             context.cancel_timer(id);
         }
         outer
@@ -113,23 +114,31 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
     );
 }
 
-/// Deletes a row while a clone shares the changes of the table. The next writes merge that deletion
-/// with the earlier changes.
+/// Deletes a row while a clone shares the table's changes, so that later writes have to merge the
+/// deletion with them.
 fn delete_while_shared(table: &mut Table<u64, u64>, key: u64) {
-    let further = KEYS..KEYS + SHARED_FROM;
-    further.clone().for_each(|key| table.put(&key, &key));
+    let filler = KEYS..KEYS + SHARED_FROM;
+    for key in filler.clone() {
+        table.put(&key, &key);
+    }
+
     let clone = table.clone();
     table.delete(&key);
     insert_into_gap(table, KEYS + key);
     drop(clone);
-    further.for_each(|key| _ = table.delete(&key));
+
+    for key in filler {
+        table.delete(&key);
+    }
 }
 
-/// Deletes the first rows after [`KEYS`] so that a scan finds a gap, and checks that the gap does
-/// not hide a new row at `key`. The deletions leave tombstones only while a clone shares the rows.
+/// Deletes the rows after [`KEYS`] to create a gap, and checks that it doesn't hide a new row at
+/// `key`. The deletions only leave tombstones while a clone shares the rows.
 fn insert_into_gap(table: &mut Table<u64, u64>, key: u64) {
     let first_key = |table: &Table<u64, u64>| table.range(KEYS..).next().map(|(key, _)| key);
-    (KEYS..KEYS + GAP_ROWS).for_each(|key| _ = table.delete(&key));
+    for key in KEYS..KEYS + GAP_ROWS {
+        table.delete(&key);
+    }
     assert_eq!(
         first_key(table),
         Some(KEYS + GAP_ROWS),

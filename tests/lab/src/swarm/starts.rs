@@ -1,13 +1,14 @@
-//! A further phase of some runs: a small cluster whose nodes end and start in all ways
-//! (docs/internals/protocol/restart.md).
+//! A phase that stops and starts the nodes of a small cluster in every possible way. See
+//! docs/internals/protocol/restart.md.
 //!
-//! The other phases keep a majority alive, because their clients check one history. Here any set of
-//! nodes may lose its data at any time, and a supervisor starts them again with unchanged options.
+//! The other phases keep a majority alive, because their clients check a single history. Here any
+//! set of nodes may lose its data at any time, and a supervisor restarts them with the same
+//! options.
 //!
-//! The phase has a few episodes. In each, a burst of faults hits the cluster. Then all nodes must
-//! become members again, and the cluster must still have every write. Only after the loss of a
-//! majority does the operator act: with `cluster recover`, or with `cluster init` if no data is
-//! left. Until then the cluster must acknowledge nothing new.
+//! Each episode is a burst of faults, after which all nodes must become members again without
+//! losing a write. The operator only steps in if a majority is lost, with `cluster recover`, or
+//! with `cluster init` if no data is left. Until then the cluster must not acknowledge anything
+//! new.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -33,44 +34,43 @@ use simulator::swarm::options::Draw;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::swarm::{LOOK_EVERY, Options, Verdict};
 use simulator::world::{Launch, StoreDamage, request_address};
-use simulator::{Flight, Registers, World, WorldConfig};
+use simulator::{Flight, NetworkConfig, Registers, World, WorldConfig};
 
-/// Share of the runs that have this phase.
+/// Fraction of runs that include this phase.
 const SHARE: f64 = 0.3;
-/// Number of episodes after the cluster's first start, without the optional one for lost votes. An
-/// episode is a burst of faults and the repair after it.
+/// Episodes after the initial start, not counting the optional one for lost votes.
 const EPISODES: u32 = 3;
-/// Maximum time in which the cluster must become healthy after a burst of faults.
-const REPAIRED_WITHIN: Duration = Duration::from_secs(10);
-/// Time for which a majority must be lost before the operator acts.
+/// Time limit for becoming healthy after a burst of faults.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a majority must be lost before the operator acts.
 const LOST_AFTER: Duration = Duration::from_millis(150);
-/// Time limit of `cluster init`, on the clock of the command.
+/// Measured on the command's own clock.
 const INIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for which a fault waits for its precondition.
-const PREPARED_WITHIN: Duration = Duration::from_millis(300);
+/// How long a fault waits for its precondition.
+const PRECONDITION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The options of the phase in which nodes stop, lose their data and restart.
+/// Options of the phase in which nodes stop, lose their data and restart.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Starts {
     /// Number of initial members.
     pub nodes: u16,
-    /// Number of hosts whose nodes may join.
+    /// Number of spare hosts that may join.
     pub spares: u16,
     /// Whether the nodes have disks.
     pub is_durable: bool,
     /// Whether nodes lose their disks. Without disks, every restart loses the data.
     pub wipes: bool,
-    /// Whether stores may be rolled back, and a further episode damages stores so that they lose
-    /// term and vote. Only with disks.
+    /// Whether stores may be rolled back, and an extra episode destroys their terms and votes.
+    /// Requires disks.
     pub loses_votes: bool,
     /// See [`Launch::crashes`].
     pub crashes: f64,
-    /// Share of datagrams that are lost during the faults.
+    /// Fraction of datagrams lost during the faults.
     pub loss: f64,
 }
 
 impl Starts {
-    /// Draws the options, if the run has this phase.
+    /// Generates the options, if the run includes this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         let is_durable = draw.chance("durable starts", 0.4);
         let nodes = *draw.pick(
@@ -81,7 +81,11 @@ impl Starts {
                 &[1, 2, 3, 3, 3]
             },
         );
-        draw.chance("starts", SHARE).then(|| Self {
+
+        if !draw.chance("starts", SHARE) {
+            return None;
+        }
+        Some(Self {
             nodes,
             spares: *draw.pick("starting spares", &[0, 1, 1, 2]),
             is_durable,
@@ -92,7 +96,7 @@ impl Starts {
         })
     }
 
-    /// Executes the phase. `slot` keeps its world, also after a panic.
+    /// Runs the phase. Its world is stored in `slot`, so that it's still available after a panic.
     pub(super) fn run(
         &self,
         options: &Options,
@@ -101,23 +105,28 @@ impl Starts {
     ) -> Verdict {
         let mut rng = stream(options.seed, "start phase", 0);
         let mut config = WorldConfig::new(rng.random(), self.nodes);
-        (config.collect, config.recording, config.spares) = (true, recording, self.spares);
-        (config.node.durable, config.operators, config.waits_for_init) = (self.is_durable, 1, true);
-        (config.unicast, config.loopback) = (options.network.unicast, false);
+        config.collect = true;
+        config.recording = recording;
+        config.spares = self.spares;
+        config.operators = 1;
+        config.waits_for_init = true;
+        config.unicast = options.network.unicast;
+        config.loopback = false;
+        config.node.durable = self.is_durable;
         config.node.mode = if options.cluster.mode == Mode::Raft {
             Mode::Raft
         } else {
             Mode::Hovercraft
         };
-        (config.client.needs_cluster, config.client.timeout) = (true, Duration::from_secs(3600));
-        let delay_max = Duration::from_millis(40);
-        let knows_first_only = rng.random();
+        config.client.needs_cluster = true;
+        config.client.timeout = Duration::from_secs(3600);
         config.launch = Launch {
-            delay_max,
-            knows_first_only,
+            delay_max: Duration::from_millis(40),
+            knows_first_only: rng.random(),
             crashes: self.crashes,
             ..Launch::default()
         };
+
         let launch = config.launch;
         let network = config.network;
         let world = slot.insert(World::new(config, Registers::default));
@@ -127,36 +136,15 @@ impl Starts {
             world,
             rng,
             launches,
-            forgetful: None,
+            rollback: None,
             pending: Vec::new(),
             value: None,
         };
-        let mut episode = |number| {
-            phase
-                .world
-                .network_mut()
-                .set_config(simulator::NetworkConfig {
-                    loss: self.loss,
-                    ..network
-                });
-            // The faults of the first episode may hit the first start.
-            if number > EPISODES {
-                phase.rng = stream(options.seed, "lost votes", 0);
-                phase.lose_votes();
-            } else if number > 0 {
-                phase.grow_or_roll_back();
-                phase.disturb(self.wipes);
-            } else if phase.rng.random_bool(0.5) {
-                phase.init(true);
-                phase.disturb(self.wipes);
-            }
-            phase.world.network_mut().set_config(network);
-            phase
-                .repair()
-                .err()
-                .map(|what| format!("in the phase of starts, {what}"))
-        };
-        let stall = (0..=EPISODES + u32::from(self.loses_votes)).find_map(&mut episode);
+
+        let stall = phase
+            .run(options.seed, network)
+            .err()
+            .map(|what| format!("in the phase of starts, {what}"));
         super::verdict_on(phase.world, stall)
     }
 }
@@ -182,32 +170,34 @@ impl fmt::Display for Starts {
     }
 }
 
-/// The state of a running phase in which nodes stop, lose their data and restart.
 struct Phase<'a> {
     options: Starts,
     world: &'a mut World,
     rng: SmallRng,
-    /// The options of each node that belongs to the cluster. These nodes have the first hosts.
+    /// Launch options of the cluster's nodes, which occupy the first hosts.
     launches: Vec<Launch>,
-    /// The member whose data was rolled back to an earlier copy, and the record of the members that
-    /// have accepted it since.
-    forgetful: Option<(MemberId, Rc<RefCell<Acceptances>>)>,
-    /// The increments that have not ended.
+    rollback: Option<Rollback>,
+    /// Increments in flight.
     pending: Vec<Ticket>,
-    /// The expected value of the register after all increments. It is `None` between a command that
-    /// begins a cluster and the moment that cluster is healthy, because only then may writes be
-    /// lost.
+    /// The register's expected value after all increments. `None` from `cluster init` or
+    /// `cluster recover` until the cluster is healthy, the only time when writes may be lost.
     value: Option<u64>,
 }
 
-/// Records which other members have accepted a restarted process of one member. These witnesses
-/// remember its later data, so they must refuse it after a rollback.
+/// A member whose data was rolled back to an earlier copy.
+struct Rollback {
+    member: MemberId,
+    acceptances: Rc<RefCell<Acceptances>>,
+}
+
+/// Tracks which witnesses have accepted a restarted member. They remember its later data, so after
+/// a rollback they must reject it.
 #[derive(Debug)]
 struct Acceptances {
-    /// The other members at the time when the member's data was copied. A later incarnation of one
-    /// of them starts with an empty disk, so it remembers nothing and does not count.
+    /// The other members when the data was copied. Their later incarnations start with empty disks,
+    /// so they don't count.
     witnesses: BTreeSet<MemberId>,
-    /// The processes of the member that have introduced themselves since the record began.
+    /// The member's processes that have introduced themselves so far.
     processes: BTreeSet<u32>,
     by: BTreeSet<MemberId>,
 }
@@ -221,13 +211,11 @@ impl Acceptances {
         }
     }
 
-    /// Inspects a datagram, and records a new process of `member` or a witness that accepts such a
-    /// process.
     fn observe(&mut self, member: MemberId, flight: &Flight<'_>) {
-        match matches!(flight.what, "members_query" | "peer_hello_ack")
-            .then(|| message(flight.packet))
-            .flatten()
-        {
+        if !matches!(flight.what, "members_query" | "peer_hello_ack") {
+            return;
+        }
+        match message(flight.packet) {
             Some((envelope, Message::PeerHelloAck(peer_hello_ack)))
                 if self.processes.contains(&peer_hello_ack.process) =>
             {
@@ -241,22 +229,67 @@ impl Acceptances {
     }
 }
 
-/// The injection of faults.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyWhile {
+    /// The copy misses the latest writes, like a disk after a power failure with `os` durability.
+    Running,
+    /// The copy may miss nothing but the node's next start.
+    Stopped,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Init {
+    Undisturbed,
+    /// A node may restart during the command.
+    WithRestart,
+}
+
+/// Fault injection.
 impl Phase<'_> {
-    /// At random, adds a node to a healthy cluster, rolls back the data of a node, or does nothing.
-    /// Runs before a burst of faults.
+    /// Runs all episodes. `network` is the configuration between the bursts of faults.
+    fn run(&mut self, seed: u64, network: NetworkConfig) -> Result<(), String> {
+        let options = self.options;
+        let last = if options.loses_votes {
+            EPISODES + 1
+        } else {
+            EPISODES
+        };
+        for episode in 0..=last {
+            self.world.network_mut().set_config(NetworkConfig {
+                loss: options.loss,
+                ..network
+            });
+            if episode > EPISODES {
+                self.rng = stream(seed, "lost votes", 0);
+                self.lose_votes();
+            } else if episode > 0 {
+                self.grow_or_roll_back();
+                self.disturb(options.wipes);
+            } else if self.rng.random_bool(0.5) {
+                // Let the faults hit the initial start.
+                self.init(Init::WithRestart);
+                self.disturb(options.wipes);
+            }
+
+            self.world.network_mut().set_config(network);
+            self.repair()?;
+        }
+        Ok(())
+    }
+
+    /// Before a burst of faults, randomly adds a node, rolls one back, or does nothing.
     fn grow_or_roll_back(&mut self) {
         let has_spare = *self.nodes().end() < self.world.hosts();
         match self.rng.random_range(0..6) {
             _ if has_spare && self.rng.random() => self.grow(),
             _ if !self.options.loses_votes => {}
             0 | 1 => {}
-            2 => self.put_back_copy(true),
-            _ => self.put_back_copy(false),
+            2 => self.roll_back(CopyWhile::Running),
+            _ => self.roll_back(CopyWhile::Stopped),
         }
     }
 
-    /// Injects a burst of faults. With `wipes`, restarted nodes may have lost their disks.
+    /// Injects a burst of faults. With `wipes`, restarted nodes may lose their disks.
     fn disturb(&mut self, wipes: bool) {
         for _ in 0..self.rng.random_range(1..=3) {
             let id = self.any_node();
@@ -282,6 +315,7 @@ impl Phase<'_> {
                     restarted.retain(|id| *id != spared);
                 }
             }
+
             if self.rng.random_bool(0.3) {
                 self.write();
             }
@@ -295,14 +329,14 @@ impl Phase<'_> {
             let pause = Duration::from_millis(self.rng.random_range(0..60));
             self.world.run_for(pause);
         }
+
         if self.rng.random_bool(0.2) {
-            self.init(false);
+            self.init(Init::Undisturbed);
         }
         let hold = Duration::from_millis(self.rng.random_range(0..150));
         self.world.run_for(hold);
     }
 
-    /// Returns the hosts of all nodes that belong to the cluster.
     fn nodes(&self) -> std::ops::RangeInclusive<u16> {
         1..=self.launches.len() as u16
     }
@@ -312,7 +346,7 @@ impl Phase<'_> {
         self.rng.random_range(nodes)
     }
 
-    /// Draws a node, with a bias to the newest one, because the other members know least about it.
+    /// Prefers the newest node, because the other members know least about it.
     fn mostly_newest_node(&mut self) -> u16 {
         if self.rng.random_bool(0.6) {
             *self.nodes().end()
@@ -321,7 +355,6 @@ impl Phase<'_> {
         }
     }
 
-    /// Ends the process of a node, if it has one, and starts another one.
     fn restart(&mut self, id: u16) {
         self.world.node_mut(id).kill();
         self.world
@@ -330,15 +363,15 @@ impl Phase<'_> {
     }
 
     fn write(&mut self) {
-        self.value = self.value.map(|value| value + 1);
-        self.pending.push(
-            self.world
-                .client_mut(0)
-                .submit(Class::Write, Request::Add(0, 1).encode()),
-        );
+        if let Some(value) = &mut self.value {
+            *value += 1;
+        }
+        let request = Request::Add(0, 1).encode();
+        let ticket = self.world.client_mut(0).submit(Class::Write, request);
+        self.pending.push(ticket);
     }
 
-    /// Lets the node of a spare host join. A member may be down meanwhile, and so not learn of it.
+    /// Joins a spare node, possibly while a member is down and misses the change.
     fn grow(&mut self) {
         let id = self.nodes().end() + 1;
         if id > 3 && self.rng.random_bool(0.8) {
@@ -347,43 +380,43 @@ impl Phase<'_> {
                 .expect("the list is not empty");
             self.world.node_mut(absent).kill();
         }
+
         let learner = self.options.is_durable && self.rng.random_bool(0.7);
         self.launches.push(Launch {
             join: true,
             learner,
             ..self.launches[0]
         });
-        // A recovery has handed the unused hosts to the checkers of the previous cluster too.
+        // After a recovery, even unused hosts belong to the previous cluster's checkers.
         self.world.disk_mut(id).discard_data();
         self.restart(id);
-        self.world.run_until(PREPARED_WITHIN, |world| {
+        self.world.run_until(PRECONDITION_TIMEOUT, |world| {
             is_member(world, id) && world.nodes().members_settled()
         });
     }
 
-    /// Damages the store of one node beyond repair, and injects a burst of faults.
+    /// Destroys one node's store, and injects a burst of faults.
     ///
-    /// Sometimes all nodes stop, and the stores of all other nodes but one are damaged too. No
-    /// leader may then add a node. After the burst, the operator restores those other stores from
-    /// copies.
+    /// Sometimes it stops all nodes and damages all other stores but one too, so that no leader may
+    /// add a node. The operator restores those from copies after the burst.
     fn lose_votes(&mut self) {
         let id = self.any_node();
         let spared = self.any_node();
         self.write();
-        if !self
-            .world
-            .run_until(PREPARED_WITHIN, |world| world.nodes().is_known_to_all(id))
-        {
+        if !self.world.run_until(PRECONDITION_TIMEOUT, |world| {
+            world.nodes().is_known_to_all(id)
+        }) {
             return;
         }
+
         let stopped: Vec<u16> = if self.rng.random_bool(0.3) {
             self.nodes().collect()
         } else {
             vec![id]
         };
-        stopped
-            .iter()
-            .for_each(|id| self.world.node_mut(*id).kill());
+        for id in &stopped {
+            self.world.node_mut(*id).kill();
+        }
         let others = stopped.iter().filter(|other| ![id, spared].contains(other));
         let copies: Vec<_> = others
             .map(|other| (*other, self.world.host(*other).volume().copy()))
@@ -399,7 +432,10 @@ impl Phase<'_> {
                 .disk_mut(victim)
                 .break_store(*damage.expect("the list is not empty"));
         }
-        stopped.iter().for_each(|id| self.restart(*id));
+
+        for id in stopped {
+            self.restart(id);
+        }
         self.disturb(false);
         for (other, copy) in copies {
             self.world.node_mut(other).kill();
@@ -407,20 +443,17 @@ impl Phase<'_> {
         }
     }
 
-    /// Rolls the data of a random node back to an earlier copy, after all other members have seen a
-    /// later state of that node.
-    ///
-    /// If `runs`, the copy is taken while the node runs. It then lacks the last writes, like a disk
-    /// after a power failure with durability `os`. A copy of a stopped node may lack as little as
-    /// the node's next start.
-    fn put_back_copy(&mut self, runs: bool) {
+    /// Rolls a random node back to an earlier copy of its data, after all other members have seen a
+    /// later state.
+    fn roll_back(&mut self, copy_while: CopyWhile) {
         let id = self.any_node();
         let Some(member) = self.world.host(id).member() else {
             return;
         };
-        if !runs {
+        if copy_while == CopyWhile::Stopped {
             self.world.node_mut(id).kill();
         }
+
         let volume = self.world.host(id).volume();
         let copy = volume.copy();
         let last = volume.stored().map_or(0, |stored| stored.number);
@@ -434,47 +467,54 @@ impl Phase<'_> {
             record.borrow_mut().observe(member, flight);
             false
         });
-        if !runs {
+
+        if copy_while == CopyWhile::Stopped {
             self.restart(id);
         }
-        if runs || self.rng.random_bool(0.3) {
+        if copy_while == CopyWhile::Running || self.rng.random_bool(0.3) {
             self.write();
         }
+
         let others = self.launches.len() - 1;
-        let is_witnessed = |world: &mut World| match runs {
-            true => known_batch(world, id).is_some_and(|known| known > last),
-            false => acceptances.borrow().by.len() == others,
+        let is_witnessed = |world: &mut World| match copy_while {
+            CopyWhile::Running => known_batch(world, id).is_some_and(|known| known > last),
+            CopyWhile::Stopped => acceptances.borrow().by.len() == others,
         };
-        if self.world.run_until(PREPARED_WITHIN, is_witnessed) {
+        if self.world.run_until(PRECONDITION_TIMEOUT, is_witnessed) {
             self.world.node_mut(id).kill();
             self.world.disk_mut(id).put_back(copy);
             acceptances.replace(Acceptances::new(witnesses));
-            self.forgetful = Some((member, acceptances));
+            self.rollback = Some(Rollback {
+                member,
+                acceptances,
+            });
             self.restart(id);
         }
     }
 }
 
-/// The actions and checks of the simulated operator.
+/// The simulated operator.
 impl Phase<'_> {
-    /// Ends the faults, and starts nodes until all are members. Describes what is missing if that
-    /// takes too long.
+    /// Ends the faults, and restarts nodes until the cluster is healthy. On a timeout, returns
+    /// what's still wrong.
     fn repair(&mut self) -> Result<(), String> {
         self.world.network_mut().reconnect();
-        let end = self.world.now() + REPAIRED_WITHIN;
+        let deadline = self.world.now() + REPAIR_TIMEOUT;
         let mut alive_at = self.world.now();
         while let Err(what) = self.check_health() {
-            if self.world.now() >= end || self.world.observer().violation().is_some() {
+            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
                 return Err(what);
             }
+
             for id in self.nodes() {
                 if !self.world.host(id).is_starting() && self.world.node(id).is_none() {
                     self.restart(id);
                 }
             }
             if self.nodes().all(|id| !has_data(self.world, id)) {
-                self.init(false);
+                self.init(Init::Undisturbed);
             }
+
             if !self.quorums().contains(&false) {
                 alive_at = self.world.now();
             } else if self.world.now() >= alive_at + LOST_AFTER {
@@ -482,20 +522,21 @@ impl Phase<'_> {
             }
             self.world.run_for(LOOK_EVERY);
         }
-        self.forgetful = None;
+
+        self.rollback = None;
         self.world.network_mut().heal();
         Ok(())
     }
 
-    /// Returns for each running node whether a quorum of its members still has its data.
+    /// Returns, for each running node, whether a quorum of its membership still has intact data.
     fn quorums(&self) -> Vec<bool> {
         let is_intact = |member: MemberId| {
             let stored = self.world.host(member.node().0).stored_identity();
-            stored.is_some_and(|stored| stored.member == member)
-                && self
-                    .forgetful
-                    .as_ref()
-                    .is_none_or(|(forgetful, _)| *forgetful != member)
+            let is_rolled_back = self
+                .rollback
+                .as_ref()
+                .is_some_and(|rollback| rollback.member == member);
+            stored.is_some_and(|stored| stored.member == member) && !is_rolled_back
         };
         self.nodes()
             .filter_map(|id| self.world.node(id))
@@ -503,21 +544,21 @@ impl Phase<'_> {
             .collect()
     }
 
-    /// Runs `cluster init`, which must change nothing while one of the initial members has data. If
-    /// `disturbs`, a node may restart during the command.
-    fn init(&mut self, disturbs: bool) {
+    /// Runs `cluster init`, which must be a no-op while any initial member has data.
+    fn init(&mut self, init: Init) {
         let first = 1..=self.options.nodes;
         let has_begun = |world: &World| first.clone().any(|id| has_data(world, id));
-        // The operator knows better than to give up a node with data.
+        // The operator wouldn't abandon a node that has data.
         if !has_begun(self.world) && self.nodes().any(|id| has_data(self.world, id)) {
             return;
         }
-        let absent =
-            Some(self.any_node()).filter(|id| self.options.nodes > 2 && !has_data(self.world, *id));
-        let without = Vec::from_iter(absent.filter(|_| self.rng.random_bool(0.3)).map(NodeId));
-        without
-            .iter()
-            .for_each(|node| self.world.node_mut(node.0).kill());
+
+        let absent = self.any_node();
+        let mut without = Vec::new();
+        if self.options.nodes > 2 && !has_data(self.world, absent) && self.rng.random_bool(0.3) {
+            without.push(NodeId(absent));
+            self.world.node_mut(absent).kill();
+        }
         let node = |id| ConfiguredNode {
             node: NodeId(id),
             address: request_address(id),
@@ -531,16 +572,24 @@ impl Phase<'_> {
                 .await
                 .map(drop)
         });
-        let mut restart = disturbs.then(|| self.any_node());
+
+        let mut restart = match init {
+            Init::WithRestart => Some(self.any_node()),
+            Init::Undisturbed => None,
+        };
         let mut is_permitted = false;
         while terminal.poll(self.world).is_none() && self.world.observer().violation().is_none() {
             if !is_permitted && !has_begun(self.world) {
                 is_permitted = true;
                 self.world.cluster_mut().permit_founding();
-                (self.value, self.forgetful) = (None, None);
+                self.value = None;
+                self.rollback = None;
             }
-            // The terminal has just sent its next questions, or the command itself.
-            if let Some(id) = restart.take_if(|_| self.rng.random_bool(0.05)) {
+            // The terminal has just sent its next queries, or the command itself.
+            if let Some(id) = restart
+                && self.rng.random_bool(0.05)
+            {
+                restart = None;
                 self.world.node_mut(id).kill();
                 let launch = Launch {
                     delay_max: Duration::ZERO,
@@ -552,24 +601,25 @@ impl Phase<'_> {
         }
     }
 
-    /// Checks that no write is acknowledged after the loss of a majority. Then lets the node with
-    /// the longest log continue alone, and adds the others again. If that node cannot continue,
-    /// discards all data.
+    /// Checks that a cluster without a majority acknowledges no write, and then recovers it from
+    /// the node with the longest log.
     fn recover(&mut self) {
         let was_lost = !self.quorums().contains(&true);
-        self.take_replies();
+        self.check_replies();
         self.write();
         let probe = self.pending[self.pending.len() - 1];
         self.world.run_for(LOST_AFTER / 3);
-        self.take_replies();
+        self.check_replies();
         if was_lost && !self.pending.contains(&probe) && self.value.is_some() {
             let what = "a write was acknowledged after the loss of a majority, without an operator"
                 .to_owned();
-            return self.world.report(Violation::InvalidReply { what });
+            self.world.report(Violation::InvalidReply { what });
+            return;
         }
         if !self.quorums().contains(&false) {
             return;
         }
+
         let length = |id: &u16| {
             self.world
                 .node(*id)
@@ -582,10 +632,18 @@ impl Phase<'_> {
         else {
             return;
         };
+        self.recover_from(survivor);
+    }
+
+    /// Lets `survivor` continue alone, and rejoins the others. Discards all data if it can't.
+    fn recover_from(&mut self, survivor: u16) {
         let others: Vec<u16> = self.nodes().filter(|id| *id != survivor).collect();
-        others.iter().for_each(|id| self.world.node_mut(*id).kill());
-        (self.value, self.forgetful) = (None, None);
-        // The survivor may still commit an entry with the last datagrams of the others.
+        for id in &others {
+            self.world.node_mut(*id).kill();
+        }
+        self.value = None;
+        self.rollback = None;
+        // Datagrams still in flight from the others may let the survivor commit an entry.
         self.world.run_for(Duration::from_millis(20));
         let is_alone = |world: &mut World| {
             world
@@ -594,20 +652,20 @@ impl Phase<'_> {
         };
         let is_member =
             |node: &Node| node.membership().get(node.me()).is_some() && node.damaged_at().is_none();
-        if self.world.run_until(2 * LOST_AFTER, is_alone)
-            && self.world.node(survivor).is_some_and(is_member)
-        {
-            self.world.cluster_mut().begin_recovery(survivor);
-            if let Err(error) = self.world.node_mut(survivor).recover() {
-                self.world.report(Violation::RecipeFails {
-                    what: format!("`cluster recover` fails: {error}"),
-                });
+        let can_continue = self.world.run_until(2 * LOST_AFTER, is_alone)
+            && self.world.node(survivor).is_some_and(is_member);
+        if !can_continue {
+            for id in self.nodes() {
+                self.world.disk_mut(id).discard_data();
             }
-        } else {
-            // Without a node that can continue, the operator gives up all data.
-            self.nodes()
-                .for_each(|id| self.world.disk_mut(id).discard_data());
             return;
+        }
+
+        self.world.cluster_mut().begin_recovery(survivor);
+        if let Err(error) = self.world.node_mut(survivor).recover() {
+            self.world.report(Violation::RecipeFails {
+                what: format!("`cluster recover` fails: {error}"),
+            });
         }
         for id in others {
             self.world.disk_mut(id).discard_data();
@@ -619,41 +677,46 @@ impl Phase<'_> {
         }
     }
 
-    /// Collects the results of the client's increments. A failed increment is a violation, unless
-    /// `cluster init` or `cluster recover` is just starting a new cluster.
-    fn take_replies(&mut self) {
+    /// Collects completed increments. They may only fail while a new cluster is being started.
+    fn check_replies(&mut self) {
         for (_, completion) in self.world.client_mut(0).take_completions() {
             self.pending.retain(|ticket| *ticket != completion.ticket);
-            if self.value.is_some()
-                && !matches!(&completion.outcome, Outcome::Ok(reply) if decode_reply(reply).is_some())
-            {
+            let succeeded = matches!(
+                &completion.outcome,
+                Outcome::Ok(reply) if decode_reply(reply).is_some()
+            );
+            if self.value.is_some() && !succeeded {
                 let what = format!("an increment has ended as {:?}", completion.outcome);
                 self.world.report(Violation::InvalidReply { what });
             }
         }
     }
 
-    /// Reports lost writes and accepted stale stores as violations, and describes what keeps the
-    /// cluster from being healthy.
+    /// Returns why the cluster isn't healthy yet. Reports lost writes and accepted stale stores as
+    /// violations.
     fn check_health(&mut self) -> Result<(), String> {
-        let forgetful = self
-            .forgetful
-            .as_ref()
-            .map(|(member, acceptances)| (*member, acceptances.borrow().by.first().copied()));
-        if let Some((member, Some(witness))) = forgetful {
+        if let Some(Rollback {
+            member,
+            acceptances,
+        }) = &self.rollback
+            && let Some(&witness) = acceptances.borrow().by.first()
+        {
+            let member = *member;
             self.world
                 .report(Violation::StaleStoreAccepted { member, witness });
         }
-        self.take_replies();
+        self.check_replies();
+
         let world = &*self.world;
-        let is_forgetful =
-            |id| forgetful.is_some_and(|(member, _)| world.host(id).member() == Some(member));
+        let rolled_back = self.rollback.as_ref().map(|rollback| rollback.member);
+        let is_rolled_back = |id| rolled_back.is_some() && world.host(id).member() == rolled_back;
         if let Some(id) = self
             .nodes()
-            .find(|id| !is_member(world, *id) || is_forgetful(*id))
+            .find(|id| !is_member(world, *id) || is_rolled_back(*id))
         {
             return Err(format!("n{id} has not become a member with complete data"));
         }
+
         let leader = world
             .leader()
             .and_then(|id| world.node(id))
@@ -673,11 +736,10 @@ impl Phase<'_> {
             self.write();
             return Err("the client does not find the cluster".to_owned());
         }
+
         let value = world.service::<Registers>(leader.me().node().0).value(0);
-        if let Some(expected) = self
-            .value
-            .replace(value)
-            .filter(|expected| *expected != value)
+        if let Some(expected) = self.value.replace(value)
+            && expected != value
         {
             let what =
                 format!("after all increments the register must be {expected}, but it is {value}");
@@ -687,7 +749,7 @@ impl Phase<'_> {
     }
 }
 
-/// Returns whether a node runs and belongs to the leader's committed membership.
+/// Whether a node is running and in the leader's committed membership.
 fn is_member(world: &World, id: u16) -> bool {
     world
         .node(id)

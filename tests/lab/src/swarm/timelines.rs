@@ -1,14 +1,13 @@
-//! A further phase of some runs: a small durable cluster is lost, and its operator restores it from
-//! a backup or lets a survivor continue alone (docs/operations/backups.md).
+//! A phase in which a small durable cluster is lost, and is restored from a backup or recovered
+//! from a survivor. See docs/operations/backups.md.
 //!
-//! The checkers of the other phases know one timeline. Here each restore and each recovery begins
-//! another one (docs/internals/protocol/clusters.md#timelines), while the clients live on. An
-//! [`Audit`] checks what they learn.
+//! The other phases' checkers assume a single timeline
+//! (docs/internals/protocol/clusters.md#timelines). Here every restore or recovery starts a new one
+//! while the clients keep running, and an [`Audit`] checks what they see.
 //!
-//! In each episode the operator takes backups during faults, and then the cluster is lost. The new
-//! cluster starts during faults too, among the *remnants* of the old one: late datagrams, and a
-//! node that runs with its old data. In the end it must answer all clients, and have all its
-//! members.
+//! In each episode, the operator takes backups under faults, and then the cluster is lost. The new
+//! cluster also starts under faults, among *remnants* of the old one: delayed datagrams, and a node
+//! running with its old data. In the end it must have all its members and answer all clients.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -50,51 +49,48 @@ use simulator::world::{
 };
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
-/// Share of the simulated runs that have the phase in which a lost cluster is restored or
-/// recovered.
+/// Fraction of runs that include this phase.
 const SHARE: f64 = 0.08;
-/// Number of times that the cluster is lost.
+/// How often the cluster is lost.
 const EPISODES: u32 = 2;
-/// Number of clients.
 const CLIENTS: usize = 2;
-/// The sets of hosts on which a cluster may be restored. The initial cluster runs on hosts 1 to 3.
+/// Where a cluster may be restored. The initial one runs on hosts 1 to 3.
 const HOSTS: [&[u16]; 4] = [&[1, 2, 3], &[1, 2, 3], &[2, 3, 4], &[2]];
-/// The directory of the backups, on the machine of the operator.
+/// The backup directory on the operator's machine.
 const BACKUPS: &str = "/backups";
-/// Maximum time for each step that must succeed. A client waits 3 s for nodes without a leader.
-const WITHIN: Duration = Duration::from_secs(15);
-/// Time limit of each part of `cluster recover`, on the clock of the command.
+/// Time limit for each step. A client waits 3 s for nodes that have no leader.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for each part of `cluster recover`, on the command's own clock.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Offset of a clock that is set too far ahead, in nanoseconds: one day.
+/// Error of a clock that's set a day ahead, in nanoseconds.
 const AHEAD: i64 = 86_400_000_000_000;
-/// Number of a lost cluster's last datagrams that are recorded and delivered again later.
+/// How many of a lost cluster's last datagrams are replayed later.
 const LATE_MAX: usize = 96;
 
-/// The options of the phase in which a cluster is lost, and then restored from a backup or
-/// recovered from one survivor.
+/// Options of the phase in which a cluster is lost, and then restored or recovered.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Timelines {
-    /// Whether some losses leave a survivor, which continues alone.
+    /// Whether some losses leave a survivor to recover from.
     pub recovers: bool,
-    /// Whether `cluster restore` sometimes crashes, and whether the surviving node sometimes
-    /// crashes during `cluster recover`.
+    /// Whether `cluster restore` may crash, and the survivor during `cluster recover`.
     pub crashes: bool,
-    /// Whether late datagrams and a node of the lost cluster reappear while the new cluster runs.
+    /// Whether datagrams and a node of the lost cluster reappear next to the new one.
     pub has_remnants: bool,
-    /// Whether the first cluster starts with clocks that are a day ahead, until the operator
-    /// corrects them.
+    /// Whether the initial clocks are a day ahead until the operator corrects them.
     pub begins_ahead: bool,
     /// Whether one archiver follows all timelines.
     pub archives: bool,
-    /// Share of the datagrams that are lost during the faults. The same share is duplicated, and
-    /// the same share is reordered.
+    /// Probability of each of loss, duplication and reordering during the faults.
     pub loss: f64,
 }
 
 impl Timelines {
-    /// Draws the options, if the run has this phase.
+    /// Generates the options, if the run includes this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
-        draw.chance("histories", SHARE).then(|| Self {
+        if !draw.chance("histories", SHARE) {
+            return None;
+        }
+        Some(Self {
             recovers: draw.chance("recoveries", 0.6),
             crashes: draw.chance("restore crashes", 0.7),
             has_remnants: draw.chance("remnants", 0.7),
@@ -104,7 +100,7 @@ impl Timelines {
         })
     }
 
-    /// Executes the phase. `slot` keeps its world, also after a panic.
+    /// Runs the phase. Its world is stored in `slot`, so that it's still available after a panic.
     pub(super) fn run(
         &self,
         options: &Options,
@@ -113,28 +109,37 @@ impl Timelines {
     ) -> Verdict {
         let mut rng = stream(options.seed, "history phase", 0);
         let mut config = WorldConfig::new(rng.random(), 3);
-        (config.collect, config.recording, config.spares) = (true, recording, 1);
-        (config.clients, config.operators, config.seals) = (CLIENTS, 1, options.security.seals);
-        (config.unicast, config.loopback, config.storage) =
-            (options.network.unicast, false, options.disks.storage);
-        (config.node.durable, config.node.sessionless_clients) = (true, false);
+        config.collect = true;
+        config.recording = recording;
+        config.spares = 1;
+        config.clients = CLIENTS;
+        config.operators = 1;
+        config.seals = options.security.seals;
+        config.unicast = options.network.unicast;
+        config.loopback = false;
+        config.storage = options.disks.storage;
+        config.node.durable = true;
+        config.node.sessionless_clients = false;
         if options.cluster.mode == Mode::Raft {
-            (config.node.mode, config.client.fan_out) = (Mode::Raft, Route::Sticky);
+            config.node.mode = Mode::Raft;
+            config.client.fan_out = Route::Sticky;
         }
-        (config.client.needs_cluster, config.client.timeout) = (true, UNLIMITED);
-        // Only a client that relies on its session learns of its end.
+        config.client.needs_cluster = true;
+        config.client.timeout = UNLIMITED;
+        // A client is only told that its session ended if it relies on it.
         config.client.session_expiry = Some(Duration::from_secs(60));
         config.client.bundle_max = options.clients.bundle_max();
         if self.archives {
             Archiving::configure(&mut config);
         }
-        // No node runs before the clocks are set.
+        // Don't run any node before the clocks are set.
         config.launch = Launch::default();
+
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
         let stall = phase
             .run()
             .err()
-            .map(|what| format!("in timeline {} of its phase, {what}", phase.audit.present()));
+            .map(|what| format!("in timeline {} of its phase, {what}", phase.audit.current()));
         super::verdict_on(phase.world, stall)
     }
 }
@@ -158,8 +163,7 @@ impl fmt::Display for Timelines {
     }
 }
 
-/// The result of a step. The error says what has not happened in time, unless the world has a
-/// violation.
+/// Unless the world has a violation, the error says what timed out.
 type Step<T = ()> = Result<T, String>;
 
 /// A backup in the operator's directory.
@@ -171,42 +175,46 @@ struct Taken {
     writes: Vec<u64>,
 }
 
-/// Source, destination, packet and UDP payload of a datagram.
-type Recorded = (Address, Address, Bytes, Bytes);
+/// A datagram kept for replay.
+struct Recorded {
+    from: Address,
+    to: Address,
+    packet: Bytes,
+    /// The UDP payload.
+    wire: Bytes,
+}
 
-/// The state of a running phase in which a cluster is lost, and then restored or recovered.
 struct Phase<'a> {
     options: Timelines,
     world: &'a mut World,
     rng: SmallRng,
     audit: Audit,
-    /// The hosts of the present cluster.
+    /// The current cluster's hosts.
     nodes: Vec<u16>,
-    /// The id of the present cluster, once it has answered its clients.
+    /// The current cluster's id, once it has answered its clients.
     cluster: ClusterId,
-    /// The backup from which the current cluster was restored. `None` for the initial cluster and
-    /// after a recovery.
+    /// The backup that the current cluster was restored from, if any.
     origin: Option<PathBuf>,
     /// The number of each write in flight, by client and ticket.
     pending: BTreeMap<(usize, Ticket), u64>,
     /// Number of writes so far.
     writes: u64,
-    /// Whether clients keep submitting writes after their first reply from the current cluster.
+    /// Whether clients keep writing after their first reply from the current cluster.
     has_load: bool,
-    /// The disk of the operator's machine.
+    /// The operator's disk.
     disk: SimulatedDisk,
-    /// All backups, in the order in which they were written.
+    /// All backups, oldest first.
     taken: Vec<Taken>,
-    /// The last datagrams in the network.
+    /// The most recent datagrams.
     recent: Rc<RefCell<VecDeque<Recorded>>>,
-    /// The datagrams of the lost cluster that have yet to arrive.
+    /// The lost cluster's datagrams that have yet to arrive.
     late: VecDeque<Recorded>,
-    /// Copies of `cluster recover`, which arrive when the survivor is next without a leader.
+    /// Delayed copies of `cluster recover`, delivered when the survivor next has no leader.
     late_commands: LateCommands,
     archiving: Option<Archiving>,
 }
 
-/// The main sequence of the phase, and the load of its clients.
+/// The main sequence, and the clients' load.
 impl<'a> Phase<'a> {
     fn new(options: Timelines, world: &'a mut World, mut rng: SmallRng) -> Self {
         let recent = Rc::new(RefCell::new(VecDeque::new()));
@@ -248,8 +256,9 @@ impl<'a> Phase<'a> {
         self.set_clocks(if self.options.begins_ahead { AHEAD } else { 0 });
         self.settle()?;
         if self.options.begins_ahead {
-            self.take_time_back()?;
+            self.correct_clocks()?;
         }
+
         for _ in 0..EPISODES {
             self.begin_faults();
             for _ in 0..self.rng.random_range(1..=2) {
@@ -264,7 +273,7 @@ impl<'a> Phase<'a> {
             self.settle()?;
         }
 
-        // Damage from the last restore or recovery may only show in later faults.
+        // Damage from the last restore or recovery may only surface under later faults.
         self.begin_faults();
         for _ in 0..3 {
             self.disturb(100)?;
@@ -276,8 +285,8 @@ impl<'a> Phase<'a> {
         Ok(())
     }
 
-    /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have
-    /// caught up, and checks their state.
+    /// Ends the faults, waits until all clients are answered and all nodes have caught up, and
+    /// checks the state.
     fn settle(&mut self) -> Step {
         self.has_load = false;
         self.world
@@ -288,6 +297,7 @@ impl<'a> Phase<'a> {
             phase.pending.is_empty() && (0..CLIENTS).all(|client| phase.audit.has_answered(client))
         })?;
         self.until("the members do not catch up", |phase| phase.has_caught_up())?;
+
         self.cluster = self
             .world
             .node(self.nodes[0])
@@ -299,19 +309,20 @@ impl<'a> Phase<'a> {
                 .as_ref()
                 .is_none_or(|archiving| archiving.has_reached(phase.cluster, executed))
         })?;
+
         let checked = self.audit.check_replica(self.world.service(self.nodes[0]));
         self.late.clear();
-        self.judge(checked)
+        self.report_error(checked)
     }
 
-    /// Returns whether all nodes vote, and have stored and executed the log of the leader.
+    /// Whether all nodes are voters, and have persisted and applied the leader's whole log.
     fn has_caught_up(&self) -> bool {
         let Some(leader) = self.world.leader().and_then(|id| self.world.node(id)) else {
             return false;
         };
         let last = leader.consensus().log().last();
         let members = leader.membership();
-        let has_all = |node: &Node| {
+        let is_up_to_date = |node: &Node| {
             members.get(node.me()).is_some()
                 && node.applied() == last
                 && node.consensus().persisted() == last
@@ -320,42 +331,47 @@ impl<'a> Phase<'a> {
             && self
                 .nodes
                 .iter()
-                .all(|id| self.world.node(*id).is_some_and(has_all))
+                .all(|id| self.world.node(*id).is_some_and(is_up_to_date))
     }
 
-    /// Lets the clients work until `is_done`. Fails with `what` if that takes too long.
+    /// Runs the load until `is_done`. Fails with `what` on a timeout.
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Step {
-        let end = self.world.now() + WITHIN;
+        let deadline = self.world.now() + STEP_TIMEOUT;
         while !is_done(self) {
-            if self.world.now() >= end || self.world.observer().violation().is_some() {
+            if self.world.now() >= deadline || self.world.observer().violation().is_some() {
                 return Err(what.to_owned());
             }
+
             self.submit_writes();
             self.late_commands.act(self.world);
-            self.archiving
-                .iter_mut()
-                .for_each(|archiving| archiving.act(self.world));
+            if let Some(archiving) = &mut self.archiving {
+                archiving.act(self.world);
+            }
             if self.rng.random_bool(0.1) {
                 let count = self.rng.random_range(0..=self.late.len());
-                self.late
-                    .drain(..count)
-                    .for_each(|(from, to, packet, wire)| {
-                        self.world.network_mut().arrive_late(from, to, packet, wire)
-                    });
+                for late in self.late.drain(..count) {
+                    self.world.network_mut().arrive_late(
+                        late.from,
+                        late.to,
+                        late.packet,
+                        late.wire,
+                    );
+                }
             }
+
             self.world.run_for(LOOK_EVERY);
-            self.take_results()?;
+            self.audit_results()?;
         }
         Ok(())
     }
 
-    /// Runs the simulation with the clients' load for `millis` milliseconds.
+    /// Runs the load for `millis` milliseconds.
     fn pass(&mut self, millis: u64) -> Step {
         let end = self.world.now() + Duration::from_millis(millis);
         self.until("time stands still", |phase| phase.world.now() >= end)
     }
 
-    /// Runs the simulation with the clients' load for a random time of up to `millis` milliseconds.
+    /// Runs the load for a random time of up to `millis` milliseconds.
     fn pass_up_to(&mut self, millis: u64) -> Step {
         let millis = self.rng.random_range(0..=millis);
         self.pass(millis)
@@ -363,7 +379,11 @@ impl<'a> Phase<'a> {
 
     fn submit_writes(&mut self) {
         for client in 0..CLIENTS {
-            let in_flight = self.pending.keys().filter(|(of, _)| *of == client).count();
+            let in_flight = self
+                .pending
+                .keys()
+                .filter(|(owner, _)| *owner == client)
+                .count();
             let is_due = self.has_load && in_flight < 2 && self.rng.random_bool(0.08);
             if is_due || in_flight == 0 && !self.audit.has_answered(client) {
                 self.submit(client);
@@ -371,8 +391,7 @@ impl<'a> Phase<'a> {
         }
     }
 
-    /// Submits a write on `client`. If bundling is enabled, submits up to three together, so that
-    /// they can share one request.
+    /// Submits a write, or up to three together if they can be bundled.
     fn submit(&mut self, client: usize) {
         let count = if self.world.config().client.bundle_max > 1 {
             self.rng.random_range(1..=3)
@@ -384,17 +403,14 @@ impl<'a> Phase<'a> {
             .world
             .client_mut(client)
             .submit_together(writes.clone().map(|write| (Class::Write, encode(&write))));
-        self.pending.extend(
-            tickets
-                .into_iter()
-                .map(|ticket| (client, ticket))
-                .zip(writes),
-        );
+        for (ticket, write) in tickets.into_iter().zip(writes) {
+            self.pending.insert((client, ticket), write);
+        }
         self.writes += count;
     }
 
-    /// Hands the events and the completions of the clients to the audit, in their order.
-    fn take_results(&mut self) -> Step {
+    /// Feeds the clients' events and completions to the audit, in chronological order.
+    fn audit_results(&mut self) -> Step {
         self.audit
             .set_previous_end(self.world.cluster_mut().executed_by_replaced_cluster());
         for client in 0..CLIENTS {
@@ -412,15 +428,17 @@ impl<'a> Phase<'a> {
                     .remove(&(client, completion.ticket))
                     .expect("each write ends once");
                 let checked = self.audit.completed(at, client, write, &completion);
-                self.judge(checked)?;
+                self.report_error(checked)?;
             }
-            ends.for_each(|_| self.audit.session_ended(client));
+            for _ in ends {
+                self.audit.session_ended(client);
+            }
         }
         Ok(())
     }
 
-    /// Reports the error in `checked`, if any, as a violation, and returns `checked` unchanged.
-    fn judge<T>(&mut self, checked: Result<T, String>) -> Step<T> {
+    /// Reports an error as a violation, and passes the result through.
+    fn report_error<T>(&mut self, checked: Result<T, String>) -> Step<T> {
         checked.inspect_err(|what| {
             self.world
                 .report(Violation::RecipeFails { what: what.clone() })
@@ -428,7 +446,7 @@ impl<'a> Phase<'a> {
     }
 }
 
-/// The injection of faults.
+/// Fault injection.
 impl Phase<'_> {
     fn begin_faults(&mut self) {
         let loss = self.options.loss;
@@ -443,7 +461,7 @@ impl Phase<'_> {
         self.has_load = true;
     }
 
-    /// May inject a random fault, runs for up to `millis` milliseconds, and then ends the fault.
+    /// Possibly injects a fault, and repairs it after up to `millis` milliseconds.
     fn disturb(&mut self, millis: u64) -> Step {
         self.inject();
         self.pass_up_to(millis)?;
@@ -466,16 +484,19 @@ impl Phase<'_> {
                 .host_mut(id)
                 .crash_after(self.rng.random_range(0..20)),
             2 => self.cut_off(id),
-            3 => self
-                .nodes
-                .iter()
-                .for_each(|id| self.world.node_mut(*id).kill()),
+            3 => self.kill_all(),
             4 => _ = self.world.node_mut(id).take_snapshot(),
             _ => {}
         }
     }
 
-    /// Cuts a node off from the other nodes. Clients still reach it.
+    fn kill_all(&mut self) {
+        for id in &self.nodes {
+            self.world.node_mut(*id).kill();
+        }
+    }
+
+    /// Partitions a node from the other nodes, but not from the clients.
     fn cut_off(&mut self, id: u16) {
         for other in self.nodes.iter().filter(|other| **other != id) {
             self.world.network_mut().block(id.into(), (*other).into());
@@ -483,13 +504,13 @@ impl Phase<'_> {
         }
     }
 
-    /// Ends all partitions, and cancels pending crashes. Starts the archiver, and the cluster's
-    /// nodes that do not run, unless they have stopped by themselves.
+    /// Heals partitions, cancels pending crashes, and restarts the archiver and any node that
+    /// didn't stop by itself.
     fn repair(&mut self) {
         self.world.network_mut().reconnect();
-        self.archiving
-            .iter_mut()
-            .for_each(|archiving| archiving.start(self.world));
+        if let Some(archiving) = &mut self.archiving {
+            archiving.start(self.world);
+        }
         for &id in &self.nodes {
             self.world.host_mut(id).spare();
             if self.world.node(id).is_none()
@@ -506,40 +527,45 @@ impl Phase<'_> {
             .nodes
             .choose(&mut self.rng)
             .expect("a cluster has nodes");
-        self.world
-            .leader()
-            .filter(|_| self.rng.random_bool(0.6))
-            .unwrap_or(any)
+        match self.world.leader() {
+            Some(leader) if self.rng.random_bool(0.6) => leader,
+            _ => any,
+        }
     }
 
-    /// Ends all nodes but the `survivor`, often in the middle of a write. Returns the hosts of the
-    /// lost nodes, and their last datagrams.
+    /// Kills all nodes but `survivor`, often in the middle of a write. Returns their hosts and the
+    /// last datagrams.
     fn lose_nodes(&mut self, survivor: Option<u16>) -> (Vec<u16>, VecDeque<Recorded>) {
-        (0..CLIENTS).for_each(|client| self.submit(client));
-        self.world
-            .run_for(Duration::from_micros(self.rng.random_range(0..600)));
+        for client in 0..CLIENTS {
+            self.submit(client);
+        }
+        let delay = Duration::from_micros(self.rng.random_range(0..600));
+        self.world.run_for(delay);
+
         let (kept, lost): (_, Vec<u16>) = self.nodes.iter().partition(|id| Some(**id) == survivor);
-        lost.iter().for_each(|id| self.world.node_mut(*id).kill());
+        for id in &lost {
+            self.world.node_mut(*id).kill();
+        }
         self.nodes = kept;
         self.repair();
         (lost, self.recent.take())
     }
 
-    /// Waits until all datagrams have arrived that are on their way.
+    /// Waits for all datagrams in flight to arrive.
     fn drain_network(&mut self) -> Step {
         let end = self.world.last_arrival();
         self.until("time stands still", |phase| phase.world.now() > end)
     }
 
-    /// Starts a node of the lost cluster with its old data, beside the present cluster.
+    /// Starts a node of the lost cluster, with its old data, next to the current cluster.
     fn return_with_old_data(&mut self, id: u16) {
         self.world.tally_mut().count("nodes_left_behind");
         self.world.node_mut(id).start();
     }
 
-    /// Runs beside a node of the lost cluster, usually for up to 200 ms. In rare cases, runs until
-    /// all clients have found the new cluster, although the old node replies to them.
-    fn bear_old_node(&mut self) -> Step {
+    /// Runs next to a node of the lost cluster, usually for up to 200 ms. Occasionally waits until
+    /// all clients find the new cluster despite that node's replies.
+    fn run_with_old_node(&mut self) -> Step {
         if self.rng.random_bool(0.9) {
             return self.pass_up_to(200);
         }
@@ -552,45 +578,45 @@ impl Phase<'_> {
     }
 
     fn set_clocks(&mut self, error: i64) {
-        (1..=self.world.hosts())
-            .for_each(|id| self.world.host_mut(id).settings_mut().time_of_day_error = error);
+        for id in 1..=self.world.hosts() {
+            self.world.host_mut(id).settings_mut().time_of_day_error = error;
+        }
+    }
+
+    fn set_service_delay(&mut self, delay: Duration) {
+        for id in &self.nodes {
+            self.world.host_mut(*id).settings_mut().service_delay = delay;
+        }
     }
 }
 
-/// The actions of the simulated operator.
+/// The simulated operator.
 impl Phase<'_> {
-    /// Restarts all nodes with correct clocks. After a while, the operator confirms the earlier
-    /// time (docs/operations/locks.md, *Clocks*).
-    fn take_time_back(&mut self) -> Step {
-        self.nodes
-            .iter()
-            .for_each(|id| self.world.node_mut(*id).kill());
+    /// Restarts all nodes with correct clocks, and later confirms the earlier time. See *Clocks* in
+    /// docs/operations/locks.md.
+    fn correct_clocks(&mut self) -> Step {
+        self.kill_all();
         self.set_clocks(0);
-        // With a slow service, the next leader knows the clocks before it knows the agreed time.
-        let set_delay = |phase: &mut Self, millis| {
-            let delay = Duration::from_millis(millis);
-            phase
-                .nodes
-                .iter()
-                .for_each(|id| phase.world.host_mut(*id).settings_mut().service_delay = delay);
-        };
-        set_delay(self, 10);
+
+        // With a slow service, the next leader learns the clocks before the agreed time.
+        self.set_service_delay(Duration::from_millis(10));
         self.submit(0);
         self.settle()?;
-        set_delay(self, 0);
+        self.set_service_delay(Duration::ZERO);
         self.pass(250)?;
         self.submit(0);
         self.settle()?;
-        self.nodes
-            .iter()
-            .for_each(|id| self.world.node_mut(*id).accept_time());
+
+        for id in &self.nodes {
+            self.world.node_mut(*id).accept_time();
+        }
         self.pass(20)?;
         self.audit.accept_time();
         self.submit(0);
         self.settle()
     }
 
-    /// Runs `cluster backup` until it succeeds. A fault hits its beginning.
+    /// Retries `cluster backup` until it succeeds, with a fault at the start.
     fn back_up(&mut self) -> Step {
         let mut terminal = Terminal::new(Purpose::Members);
         let mut copied = None;
@@ -598,6 +624,7 @@ impl Phase<'_> {
         let promised = self.audit.acknowledged();
         let repair_at = self.world.now() + Duration::from_millis(self.rng.random_range(0..60));
         self.inject();
+
         self.until("a backup is not finished", |phase| {
             if !terminal.is_busy() {
                 let files = files.clone();
@@ -619,10 +646,11 @@ impl Phase<'_> {
             copied.is_some()
         })?;
         self.repair();
+
         let result = copied
             .expect("the command has ended")
             .map_err(|error| format!("`cluster backup` fails: {error}"));
-        let (path, Copied { info, from, .. }) = self.judge(result)?;
+        let (path, Copied { info, from, .. }) = self.report_error(result)?;
         let backup = self.open(&path)?;
         let writes = self
             .world
@@ -631,19 +659,17 @@ impl Phase<'_> {
             .service()
             .downcast::<Ledger>()
             .writes();
-        self.judge(self.audit.check_backup(&writes, promised))?;
-        // A node that has executed nothing since the last backup sends the same snapshot.
+        self.report_error(self.audit.check_backup(&writes, promised))?;
+
+        // A node that has executed nothing since the last backup sends the same snapshot again.
         if self.taken.iter().all(|taken| taken.path != path) {
             let written_us = self.world.true_time_of_day().as_nanos() / 1000;
             let label = |mut all: Vec<Backup>| all[0].write_label(&files, SERVICE_NAME, written_us);
-            self.judge(
-                Backup::list(&files, &path)
-                    .and_then(label)
-                    .map_err(unreadable),
-            )?;
+            let labeled = Backup::list(&files, &path).and_then(label);
+            self.report_error(labeled.map_err(unreadable))?;
             self.taken.push(Taken {
                 path,
-                timeline: self.audit.present(),
+                timeline: self.audit.current(),
                 index: info.index,
                 writes,
             });
@@ -661,21 +687,22 @@ impl Phase<'_> {
         let opened = FileSnapshotStore::inspect(&self.disk.files(), path)
             .and_then(first)
             .map_err(unreadable);
-        self.judge(opened.and_then(|opened| {
+        self.report_error(opened.and_then(|opened| {
             opened.ok_or_else(|| format!("the backup {} is missing", path.display()))
         }))
     }
 
-    /// Returns the backup that `cluster restore` takes from the directory. If the command refuses
-    /// to choose, the operator passes `--latest`, or names any file.
+    /// Returns the backup that `cluster restore` picks. If it refuses to choose, the operator
+    /// passes `--latest` or names a random file.
     fn choose_backup(&mut self) -> Result<Taken, String> {
         let all = Backup::list(&self.disk.files(), Path::new(BACKUPS)).map_err(unreadable)?;
         let last = self.taken.last().expect("each episode takes a backup");
-        // A deposed leader may have sent a backup that lacks only unacknowledged entries.
+        // A deposed leader may have sent an older backup, which only misses unacknowledged entries.
         let is_ordered = self
             .taken
             .is_sorted_by_key(|taken| (taken.timeline, taken.index));
         let has_one_timeline = self.taken[0].timeline == last.timeline;
+
         let chosen = match choose(&all, false) {
             Ok(_) if !has_one_timeline => {
                 return Err("`cluster restore` chooses among several timelines".to_owned());
@@ -689,18 +716,18 @@ impl Phase<'_> {
             }
             Err(_) => choose(&all, true).ok(),
         };
+
         let chosen = chosen.map(|backup| &backup.path);
-        match chosen == Some(&last.path) {
-            true => Ok(last.clone()),
-            false => Err(format!(
+        if chosen != Some(&last.path) {
+            return Err(format!(
                 "`cluster restore` takes {chosen:?}, but {} is the latest",
                 last.path.display()
-            )),
+            ));
         }
+        Ok(last.clone())
     }
 
-    /// Loses all nodes, restores a backup on each machine of the new cluster, and starts the nodes
-    /// at different times.
+    /// Loses all nodes, restores a backup on each new host, and starts the nodes one by one.
     fn restore(&mut self) -> Step {
         let (lost, late) = self.lose_nodes(None);
         self.disk.lose_power(Loss::Random);
@@ -710,11 +737,12 @@ impl Phase<'_> {
             index,
             writes,
             ..
-        } = self.judge(chosen)?;
+        } = self.report_error(chosen)?;
         self.world.cluster_mut().begin_restore(self.cluster, index);
         self.audit.restore(self.world.now(), writes);
-        // Until they have a leader, the nodes cannot tell an earlier restore of their backup from
-        // their own (docs/internals/protocol/clusters.md#cluster-id).
+
+        // Until they have a leader, nodes can't distinguish their cluster from an earlier restore
+        // of the same backup. See docs/internals/protocol/clusters.md#cluster-id.
         let is_repeated = self.origin.replace(path.clone()).as_ref() == Some(&path);
         let has_remnants = self.options.has_remnants && !is_repeated;
         if has_remnants {
@@ -722,9 +750,10 @@ impl Phase<'_> {
         } else {
             self.drain_network()?;
         }
+
         let all = *HOSTS.choose(&mut self.rng).expect("the list is not empty");
-        // A single node of the lost cluster may be its majority, and the new one needs a majority
-        // too.
+        // The node left behind must not be a majority of the lost cluster, and the new cluster
+        // needs a majority without it.
         let may_stay =
             |id: &u16| has_remnants && lost.len() > 1 && (all.len() > 1 || !all.contains(id));
         let forgotten = lost
@@ -739,17 +768,19 @@ impl Phase<'_> {
         for &id in &restored {
             self.restore_node(id, all, &path, lost.contains(&id))?;
         }
-        forgotten
-            .into_iter()
-            .for_each(|id| self.return_with_old_data(id));
+        if let Some(id) = forgotten {
+            self.return_with_old_data(id);
+        }
+
         restored.shuffle(&mut self.rng);
         for id in restored {
             self.nodes.push(id);
             self.world.node_mut(id).start();
             self.disturb(100)?;
         }
+
         let Some(id) = forgotten else { return Ok(()) };
-        self.bear_old_node()?;
+        self.run_with_old_node()?;
         self.world.node_mut(id).kill();
         if all.contains(&id) {
             self.restore_node(id, all, &path, true)?;
@@ -758,15 +789,14 @@ impl Phase<'_> {
         Ok(())
     }
 
-    /// Runs `cluster restore` on host `id` until the restore is complete. If `has_old_data`, first
-    /// checks that the command refuses the non-empty directory. The operator empties the directory
-    /// before each further attempt, also after a crash.
+    /// Retries `cluster restore` on host `id` until it completes, emptying the directory before
+    /// each attempt. With `has_old_data`, first checks that it rejects the non-empty directory.
     fn restore_node(&mut self, id: u16, all: &[u16], path: &Path, has_old_data: bool) -> Step {
         if has_old_data {
             let backup = self.open(path)?;
             let restoration = self.world.disk_mut(id).restore(all, backup, false);
             if restoration != Restoration::Refused {
-                return self.judge(Err(format!(
+                return self.report_error(Err(format!(
                     "`cluster restore` overwrites the data of n{id}: {restoration:?}"
                 )));
             }
@@ -779,27 +809,30 @@ impl Phase<'_> {
                 Restoration::Complete(..) => return Ok(()),
                 Restoration::Incomplete => {}
                 other => {
-                    return self
-                        .judge(Err(format!("`cluster restore` of n{id} ends as {other:?}")));
+                    return self.report_error(Err(format!(
+                        "`cluster restore` of n{id} ends as {other:?}"
+                    )));
                 }
             }
         }
     }
 
-    /// Loses all nodes but one, which may be behind or have entries that no other node has. Runs
-    /// `cluster recover` until it succeeds, and adds the other nodes again.
+    /// Loses all nodes but one, which may be lagging or have entries that no other node has.
+    /// Recovers from it, and rejoins the others.
     fn recover(&mut self) -> Step {
         let survivor = self.mostly_leader();
         if self.rng.random_bool(0.7) {
             self.cut_off(survivor);
             self.pass_up_to(100)?;
         }
+
         let (lost, late) = self.lose_nodes(Some(survivor));
-        // The survivor may still commit an entry with the last datagrams of the others.
+        // Datagrams still in flight from the others may let the survivor commit an entry.
         self.pass(20)?;
         let kept = self.world.cluster_mut().begin_recovery(survivor);
         self.audit.recover(self.world.now(), kept);
         self.origin = None;
+
         let mut late_commands = std::mem::take(&mut self.late_commands);
         late_commands.withhold(self.world, survivor, AdminCommand::Recover(survivor.into()));
         self.continue_alone(survivor)?;
@@ -807,10 +840,12 @@ impl Phase<'_> {
         if self.options.has_remnants {
             self.late = late;
             self.return_with_old_data(lost[0]);
-            self.bear_old_node()?;
+            self.run_with_old_node()?;
         }
-        lost.iter()
-            .for_each(|id| self.world.disk_mut(*id).discard_data());
+
+        for id in &lost {
+            self.world.disk_mut(*id).discard_data();
+        }
         for id in lost {
             self.nodes.push(id);
             self.world.node_mut(id).start_with(Launch {
@@ -823,7 +858,8 @@ impl Phase<'_> {
         Ok(())
     }
 
-    /// Runs `cluster recover` until it succeeds. The survivor may crash just after it has begun.
+    /// Retries `cluster recover` until it succeeds. The survivor may crash just after the recovery
+    /// starts.
     fn continue_alone(&mut self, id: u16) -> Step {
         let mut terminal = Terminal::new(Purpose::Members);
         let mut crashes = self.options.crashes && self.rng.random();
@@ -832,20 +868,25 @@ impl Phase<'_> {
                 .node(id)
                 .is_some_and(|node| node.counters().recoveries > 0)
         };
+
         self.until("`cluster recover` does not succeed", |phase| {
             if !terminal.is_busy() {
                 terminal.start(phase.world, "recover", Some(id), async move |operator| {
-                    let is_steady = operator
-                        .steady_status(request_address(id), RECOVER_TIMEOUT)
+                    let address = request_address(id);
+                    if operator
+                        .steady_status(address, RECOVER_TIMEOUT)
                         .await?
-                        .is_some();
-                    Ok(is_steady
-                        && operator
-                            .recover(NodeId(id), request_address(id), RECOVER_TIMEOUT)
-                            .await?
-                            .is_some())
+                        .is_none()
+                    {
+                        return Ok(false);
+                    }
+                    let recovered = operator
+                        .recover(NodeId(id), address, RECOVER_TIMEOUT)
+                        .await?;
+                    Ok(recovered.is_some())
                 });
             }
+
             let result: Option<Result<bool, OperatorError>> = terminal.poll(phase.world);
             if crashes
                 && result.is_none()
@@ -853,9 +894,8 @@ impl Phase<'_> {
                 && phase.world.run_until(LOOK_EVERY / 8, has_begun)
             {
                 crashes = false;
-                phase
-                    .world
-                    .run_for(Duration::from_micros(phase.rng.random_range(0..300)));
+                let delay = Duration::from_micros(phase.rng.random_range(0..300));
+                phase.world.run_for(delay);
                 phase.world.node_mut(id).kill();
                 phase.repair();
             }
@@ -864,11 +904,11 @@ impl Phase<'_> {
     }
 }
 
-/// Returns a datagram between two nodes, or between a node and a client, with its addresses. `None`
-/// for an operator's datagrams and a packet protector's own messages.
+/// Records a datagram between two nodes, or a node and a client. Ignores operators and the packet
+/// protectors' own messages.
 fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
     let (from, to) = match (flight.from, flight.to) {
-        // The ports of these datagrams do not follow from their parties.
+        // We can't derive the ports of these from their parties.
         _ if flight.what == "protector" => return None,
         (Party::Node(from), Party::Node(to)) => (peer_address(from), peer_address(to)),
         (Party::Node(from), Party::Client(to)) if to < CLIENTS => {
@@ -879,12 +919,14 @@ fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
         }
         _ => return None,
     };
-    Some((from, to, flight.packet.clone(), flight.wire.clone()))
+    Some(Recorded {
+        from,
+        to,
+        packet: flight.packet.clone(),
+        wire: flight.wire.clone(),
+    })
 }
 
 fn unreadable(error: StorageError) -> String {
-    format!(
-        "the directory of the backups cannot be used: {}",
-        error.detail()
-    )
+    format!("cannot use the backup directory: {}", error.detail())
 }

@@ -1,9 +1,8 @@
-//! The swarm's service with schemas, which some runs have in place of the registers.
+//! A typed test service, which some runs use instead of the registers.
 //!
-//! Its requests are values, and some of its writes have idempotency keys. The first version has two
-//! successors. One [extends](extended) its requests, its state and its rows, and the other one
-//! needs a [migration](migrated) and refuses the old clients
-//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
+//! Some of its writes have idempotency keys. Version 1 has two successors: one [extends](extended)
+//! its requests, state and rows, while the other needs a [migration](migrated) and rejects old
+//! clients. See docs/internals/protocol/upgrades.md#rolling-upgrade.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,27 +24,26 @@ use simulator::check::{CallResult, Check, Executed, SimulatedClient, Simulation,
 use simulator::streams::scramble;
 use simulator::swarm::{Options, Schemas};
 
-/// Share of the writes that have an idempotency key.
+/// Fraction of writes with an idempotency key.
 const KEYED_SHARE: f64 = 0.15;
-/// Share of a new client's requests that only the extended version knows.
+/// Fraction of a new client's requests that only the extended version accepts.
 const NEWER_SHARE: f64 = 0.2;
 
-/// Bit in the tag of a write that also changes a row.
+/// Tag bit: the write also changes a row.
 const WRITES_ROW: u64 = 1 << 61;
-/// Number of rows in each partition.
+/// Rows per partition.
 const ROWS: u64 = 5;
 
-/// Returns the simulation of the service with these schemas.
 pub(super) fn simulation(schemas: Schemas) -> Simulation {
     let first = check_of::<first::Counts>();
     match schemas {
         Schemas::Extended => check_of::<extended::Counts>()
             .upgrade_from_check(first)
-            .audit(|log| wrong_repetition(log, false))
+            .audit(|log| find_bad_retry(log, Schemas::Extended))
             .into(),
         Schemas::Migrated => check_of::<migrated::Counts>()
             .upgrade_from_check(first)
-            .audit(|log| wrong_repetition(log, true))
+            .audit(|log| find_bad_retry(log, Schemas::Migrated))
             .into(),
     }
 }
@@ -59,8 +57,8 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
         .deterministic()
 }
 
-/// Draws a request. Different clients use the same idempotency keys, and mostly send the same write
-/// with the same key.
+/// Generates a request. Clients share idempotency keys, and usually send the same write for the
+/// same key.
 fn request<V: Version>(
     options: &Options,
     rng: &mut SmallRng,
@@ -69,10 +67,12 @@ fn request<V: Version>(
     let is_read =
         rng.random_range(0..=options.workload.mix.iter().sum()) <= options.workload.mix[0];
     let class = if is_read { Class::Read } else { Class::Write };
-    // A sessionless client would get no reply if its key belongs to another request.
+
+    // A sessionless client would get no reply if its key was already used for another request.
     if !is_read && client.has_session() && rng.random_bool(KEYED_SHARE) {
         let key = rng.random_range(0..=client.sent() / 4);
-        // With seals, the clients with odd numbers have keys of their own, and share nothing.
+        // With seals, odd-numbered clients have their own client keys, so they share no idempotency
+        // keys.
         let owner = if options.security.seals && client.number() % 2 == 1 {
             client.number() as u64
         } else {
@@ -84,12 +84,11 @@ fn request<V: Version>(
         };
         return with_key(&encode(&V::request(class, target, false)), &key.to_string());
     }
-    let tag = witness::unique(client) | witness::draw_bits(options, client.details());
-    let tag = if options.service.tables.is_some() {
-        tag | WRITES_ROW
-    } else {
-        tag
-    };
+
+    let mut tag = witness::unique(client) | witness::random_bits(options, client.details());
+    if options.service.tables.is_some() {
+        tag |= WRITES_ROW;
+    }
     let target = Target {
         register: rng.random_range(0..options.workload.registers),
         tag,
@@ -97,39 +96,50 @@ fn request<V: Version>(
     encode(&V::request(class, target, rng.random_bool(NEWER_SHARE)))
 }
 
-/// Checks the writes that reuse an idempotency key. Returns a description of the first one that got
-/// neither the original reply nor the expected refusal.
+/// The first write with a given idempotency key.
+#[derive(Clone, Copy)]
+struct Original<'a> {
+    request: &'a Bytes,
+    context: QueryContext,
+    answer: &'a CallResult,
+}
+
+/// Describes the first write that reused an idempotency key, but got neither the original reply nor
+/// the expected refusal.
 ///
-/// The register number of such a write encodes the key and its owner. If `migrates`, the new
-/// version loses the cached replies of the old version.
-fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
-    let mut known = BTreeMap::new();
-    let is_unknown =
-        |answer: &CallResult| matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED);
-    for (request, context, answer) in log.writes().filter(|(.., answer)| !is_unknown(answer)) {
-        // Each version encodes a request as the number of a variant and a target.
+/// Such a write's register encodes its key and owner. A migration discards the cached replies.
+fn find_bad_retry(log: &Executed, schemas: Schemas) -> Option<String> {
+    let mut originals = BTreeMap::<u64, Original<'_>>::new();
+    for (request, context, answer) in log.writes() {
+        if matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED) {
+            continue;
+        }
+        // Every version encodes a request as a variant index followed by a target.
         let Ok((_, target, key)) = decode::<(u32, Target, String)>(request) else {
             continue;
         };
-        known.retain(|_, (_, first, _): &mut (_, QueryContext, _)| {
-            context.now().since(first.now()) < KEY_EXPIRY
+
+        originals.retain(|_, original| context.now().since(original.context.now()) < KEY_EXPIRY);
+        let original = *originals.entry(target.register).or_insert(Original {
+            request,
+            context,
+            answer,
         });
-        let (first_request, first, first_reply) = *known
-            .entry(target.register)
-            .or_insert((request, context, answer));
-        let is_right = match answer {
-            _ if first == context => matches!(answer, CallResult::Reply(_)),
-            _ if migrates && first.version() != context.version() => {
-                matches!(answer, CallResult::Error(_))
-            }
-            _ if first_request == request => answer == first_reply,
-            _ => *answer == CallResult::Refused(KEY_REUSED.into()),
+        let is_right = if original.context == context {
+            matches!(answer, CallResult::Reply(_))
+        } else if schemas == Schemas::Migrated && original.context.version() != context.version() {
+            matches!(answer, CallResult::Error(_))
+        } else if original.request == request {
+            answer == original.answer
+        } else {
+            *answer == CallResult::Refused(KEY_REUSED.into())
         };
         if !is_right {
             return Some(format!(
-                "the write with the idempotency key {key} gets {first_reply:?} at index {}, and \
-                 {answer:?} at index {}",
-                first.index(),
+                "the write with the idempotency key {key} gets {:?} at index {}, and {answer:?} at \
+                 index {}",
+                original.answer,
+                original.context.index(),
                 context.index()
             ));
         }
@@ -138,35 +148,35 @@ fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
 }
 
 fn row_of(tag: u64) -> Option<u64> {
-    (tag & WRITES_ROW != 0).then_some(1 + scramble(tag) % ROWS)
+    if tag & WRITES_ROW == 0 {
+        return None;
+    }
+    Some(1 + scramble(tag) % ROWS)
 }
 
-/// The register of a request, which decides its partition, and its tag for the [`Witness`].
+/// A request's register, which selects its partition, and its tag for the [`Witness`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Target {
     register: u64,
     tag: u64,
 }
 
-/// The part of the service's state that differs between its versions, and the request type of each
-/// version.
+/// The state and request type that differ between versions.
 trait Version: Message + Clone + Default + Send + Sync {
     const NUMBER: u32;
     type Request: Message;
 
-    /// Creates a request. With `is_newer`, uses a variant that version 1 does not know, if this
-    /// version has one.
+    /// With `is_newer`, uses a variant unknown to version 1, if there is one.
     fn request(class: Class, target: Target, is_newer: bool) -> Self::Request;
 
     /// The inverse of [`Version::request`].
-    fn meaning(request: &Self::Request) -> (Class, Target);
+    fn parse(request: &Self::Request) -> (Class, Target);
 
-    /// Counts a write, also in a row if it names one.
+    /// Counts a write, and also in `row` if given.
     fn count(&mut self, row: Option<u64>);
 
-    /// Returns the write counter as replies report it while `version` is the active version of the
-    /// service.
-    fn shown(&self, version: u32) -> u64;
+    /// Returns the count that replies report while `version` is active.
+    fn reported(&self, version: u32) -> u64;
 
     fn migration() -> Option<Migration<Parallel<Counter<Self>>>> {
         None
@@ -205,7 +215,7 @@ mod first {
             }
         }
 
-        fn meaning(request: &Request) -> (Class, Target) {
+        fn parse(request: &Request) -> (Class, Target) {
             match *request {
                 Request::Read(target) => (Class::Read, target),
                 Request::Write(target) => (Class::Write, target),
@@ -215,23 +225,15 @@ mod first {
         fn count(&mut self, row: Option<u64>) {
             self.writes += 1;
             if let Some(key) = row {
-                let row = self.rows.get(&key).unwrap_or_default();
-                self.rows.put(
-                    &key,
-                    &Row {
-                        writes: row.writes + 1,
-                    },
-                );
+                let mut row = self.rows.get(&key).unwrap_or_default();
+                row.writes += 1;
+                self.rows.put(&key, &row);
             }
         }
 
-        fn shown(&self, _: u32) -> u64 {
-            self.writes
-                + self
-                    .rows
-                    .range(..)
-                    .map(|(key, row)| key * row.writes)
-                    .sum::<u64>()
+        fn reported(&self, _: u32) -> u64 {
+            let rows = self.rows.range(..).map(|(key, row)| key * row.writes);
+            self.writes + rows.sum::<u64>()
         }
     }
 }
@@ -243,8 +245,7 @@ mod extended {
     pub(super) struct Counts {
         writes: u64,
         rows: Table<u64, Row>,
-        /// Number of writes since the change of the version. Before that it differs between
-        /// replicas.
+        /// Writes since the upgrade. Until then, this differs between replicas.
         #[serde(default)]
         newer_writes: u64,
     }
@@ -277,7 +278,7 @@ mod extended {
             }
         }
 
-        fn meaning(request: &Request) -> (Class, Target) {
+        fn parse(request: &Request) -> (Class, Target) {
             match *request {
                 Request::Read(target) | Request::NewerRead(target) => (Class::Read, target),
                 Request::Write(target) | Request::NewerWrite(target) => (Class::Write, target),
@@ -288,19 +289,15 @@ mod extended {
             self.writes += 1;
             self.newer_writes += 1;
             if let Some(key) = row {
-                let row = self.rows.get(&key).unwrap_or_default();
-                self.rows.put(
-                    &key,
-                    &Row {
-                        writes: row.writes + 1,
-                        newer_writes: row.newer_writes + 1,
-                    },
-                );
+                let mut row = self.rows.get(&key).unwrap_or_default();
+                row.writes += 1;
+                row.newer_writes += 1;
+                self.rows.put(&key, &row);
             }
         }
 
-        fn shown(&self, version: u32) -> u64 {
-            let shown = |writes: u64, newer: u64| {
+        fn reported(&self, version: u32) -> u64 {
+            let reported = |writes: u64, newer: u64| {
                 if version < Self::NUMBER {
                     writes
                 } else {
@@ -310,8 +307,8 @@ mod extended {
             let rows = self
                 .rows
                 .range(..)
-                .map(|(key, row)| key * shown(row.writes, row.newer_writes));
-            shown(self.writes, self.newer_writes) + rows.sum::<u64>()
+                .map(|(key, row)| key * reported(row.writes, row.newer_writes));
+            reported(self.writes, self.newer_writes) + rows.sum::<u64>()
         }
     }
 }
@@ -326,8 +323,8 @@ mod migrated {
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts(u64);
 
-    /// The requests of the migrated version. The variants are swapped on purpose: a read is encoded
-    /// like a write of version 1, and vice versa.
+    /// The variants are swapped on purpose, so that a read encodes like a version 1 write and vice
+    /// versa.
     #[derive(Serialize, Deserialize)]
     pub(super) enum Request {
         Write(Target),
@@ -346,7 +343,7 @@ mod migrated {
             }
         }
 
-        fn meaning(request: &Request) -> (Class, Target) {
+        fn parse(request: &Request) -> (Class, Target) {
             match *request {
                 Request::Read(target) => (Class::Read, target),
                 Request::Write(target) => (Class::Write, target),
@@ -357,14 +354,14 @@ mod migrated {
             self.0 += 2;
         }
 
-        fn shown(&self, _: u32) -> u64 {
+        fn reported(&self, _: u32) -> u64 {
             self.0
         }
 
         fn migration() -> Option<Migration<Parallel<Counter<Self>>>> {
             let migrate = |mut old: Counter<first::Counts>, context: &QueryContext| {
                 old.witness.upgrade(context);
-                old.map(|counts| Self(2 * counts.shown(1)))
+                old.map(|counts| Self(2 * counts.reported(1)))
             };
             Some(Migration::by_partition_with_context(
                 |_| Counter::default(),
@@ -374,7 +371,7 @@ mod migrated {
     }
 }
 
-/// A partition of the service in the version `V`.
+/// One partition of the service, at version `V`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter<V> {
     witness: Witness,
@@ -396,26 +393,26 @@ impl<V: Version> Counter<V> {
 
 impl<V: Version> Service for Counter<V> {
     type Request = V::Request;
-    /// The count of the partition, and the hash of its witness.
+    /// The partition's count and its witness hash.
     type Reply = (u64, u64);
     type Event = ();
 
     const VERSION: u32 = V::NUMBER;
 
     fn classify(request: &V::Request) -> Class {
-        V::meaning(request).0
+        V::parse(request).0
     }
 
     fn apply(&mut self, request: V::Request, context: &mut Context<'_>) -> (u64, u64) {
-        let (_, Target { tag, .. }) = V::meaning(&request);
+        let (_, Target { tag, .. }) = V::parse(&request);
         self.witness.write(tag, context);
         self.counts.count(row_of(tag));
-        (self.counts.shown(context.version()), self.witness.hash())
+        (self.counts.reported(context.version()), self.witness.hash())
     }
 
     fn query(&self, _: V::Request, context: &QueryContext) -> (u64, u64) {
         (
-            self.counts.shown(context.version()),
+            self.counts.reported(context.version()),
             self.witness.read(context),
         )
     }
@@ -425,15 +422,15 @@ impl<V: Version> Service for Counter<V> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.witness.call_back(client, None, context);
+        self.witness.record_session(client, None, context);
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.witness.call_back(client, Some(reason), context);
+        self.witness.record_session(client, Some(reason), context);
     }
 
     fn state_hash(&self) -> Option<u64> {
-        Some(self.witness.hash() ^ self.counts.shown(V::NUMBER))
+        Some(self.witness.hash() ^ self.counts.reported(V::NUMBER))
     }
 }
 
@@ -441,11 +438,11 @@ impl<V: Version> ParallelService for Counter<V> {
     const PARTITIONS: usize = witness::PARTITIONS;
 
     fn cost(request: &V::Request) -> Duration {
-        witness::cost(V::meaning(request).1.tag)
+        witness::cost(V::parse(request).1.tag)
     }
 
     fn needs(request: &V::Request) -> Needs {
-        let (_, Target { register, tag }) = V::meaning(request);
+        let (_, Target { register, tag }) = V::parse(request);
         witness::needs(register, tag)
     }
 
@@ -454,7 +451,10 @@ impl<V: Version> ParallelService for Counter<V> {
     }
 
     fn read_view(&self) -> Option<Self> {
-        (!self.witness.hash().is_multiple_of(3)).then(|| self.clone())
+        if self.witness.hash().is_multiple_of(3) {
+            return None;
+        }
+        Some(self.clone())
     }
 
     fn apply_across(
@@ -462,12 +462,12 @@ impl<V: Version> ParallelService for Counter<V> {
         request: V::Request,
         context: &mut Context<'_>,
     ) -> (u64, u64) {
-        let (_, Target { register, tag }) = V::meaning(&request);
+        let (_, Target { register, tag }) = V::parse(&request);
         let hash = witness::across(parts, Self::witness, context, |first, context| {
             first.write(tag, context)
         });
         parts[register].counts.count(row_of(tag));
-        (parts[register].counts.shown(context.version()), hash)
+        (parts[register].counts.reported(context.version()), hash)
     }
 
     fn query_across(
@@ -478,12 +478,8 @@ impl<V: Version> ParallelService for Counter<V> {
         let hash = parts
             .iter()
             .fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
-        (
-            parts[V::meaning(&request).1.register]
-                .counts
-                .shown(context.version()),
-            hash,
-        )
+        let (_, Target { register, .. }) = V::parse(&request);
+        (parts[register].counts.reported(context.version()), hash)
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {

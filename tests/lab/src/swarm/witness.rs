@@ -1,11 +1,10 @@
-//! The part of the swarm's services that makes the order and the context of all calls visible.
+//! Makes the order and context of every service call observable.
 //!
-//! Each partition keeps a hash of all its writes, timers and session callbacks, with everything
-//! that their contexts offer. Each reply contains that hash. So a request that overtakes any other
-//! call of its partition gets another reply, and so does one that sees another time of day.
+//! Each partition hashes all its writes, timers and session callbacks, including everything in
+//! their contexts, and every reply contains that hash. A request therefore gets a different reply
+//! if it overtakes another call in its partition, or sees a different time of day.
 //!
-//! Only the service sees the tokens and ids of its partitions, so a witness also checks that they
-//! rise.
+//! Only the service sees its tokens and ids, so the witness also checks that they increase.
 
 use std::time::Duration;
 
@@ -21,37 +20,34 @@ use simulator::check::SimulatedClient;
 use simulator::streams::scramble;
 use simulator::swarm::Options;
 
-/// Number of partitions of the swarm's services.
 pub(super) const PARTITIONS: usize = 4;
 
-/// Bit in the tag of a write that sets timers or sends messages.
+/// Tag bit: the write sets timers or sends events.
 const REMINDS: u64 = 1 << 63;
-/// Bit in the tags of a run in which an operator skips entries, and with them some timers.
+/// Tag bit: in this run an operator skips entries, and so some timers.
 const LOSES_TIMERS: u64 = 1 << 62;
 
-/// The hash of all calls of a partition, and its timers.
+/// One partition's call hash and timers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Witness {
     hash: u64,
-    /// The token, the seed and the id of the last call that could change this partition.
+    /// Token, seed and id of the last mutating call.
     token: u64,
     seed: u64,
     id: (u64, u64),
     reminders: Reminders,
-    /// Whether session callbacks set timers and send messages. Becomes `true` with the first write
-    /// that does so.
+    /// Whether session callbacks set timers and send events, which they do once a write has.
     callbacks_remind: bool,
 }
 
 impl Witness {
-    /// Returns the hash of all calls so far.
     pub(super) fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Returns the hash for the reply to a read.
+    /// Returns the hash for a read's reply.
     ///
-    /// Only some states ask for the time, because a direct read that does takes another path.
+    /// Only some states look at the time, because that sends a direct read down a different path.
     pub(super) fn read(&self, context: &QueryContext) -> u64 {
         if !self.hash.is_multiple_of(4) {
             let inputs = [
@@ -67,26 +63,30 @@ impl Witness {
         self.hash_after(0, context)
     }
 
-    /// Executes the write with this tag. Returns the id and the time of a timer that it has set.
+    /// Records a write. Returns the id and deadline of the timer that it set, if any.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
         self.reminders.check(context);
         if tag & LOSES_TIMERS != 0 {
-            self.reminders.permit_losses();
+            self.reminders.allow_losses();
         }
         self.record(tag, context);
-        let client = context.client().filter(|_| tag & REMINDS != 0)?;
+
+        let client = context.client()?;
+        if tag & REMINDS == 0 {
+            return None;
+        }
         self.callbacks_remind = true;
         self.reminders.act(client, tag, context)
     }
 
-    /// Handles a timer. Returns the id and the time of a timer that it has set.
+    /// Records a timer, and returns any new timer like [`Self::write`].
     pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
         self.record(id, context);
         self.reminders.fire(id, context)
     }
 
-    /// Handles the start of `client`'s session if `end` is `None`, and otherwise its end.
-    pub(super) fn call_back(
+    /// Records that a session opened, or closed if `end` is given.
+    pub(super) fn record_session(
         &mut self,
         client: ClientId,
         end: Option<SessionEnd>,
@@ -98,13 +98,13 @@ impl Witness {
         }
     }
 
-    /// Handles the migration to another version.
+    /// Records a migration.
     pub(super) fn upgrade(&mut self, context: &QueryContext) {
-        self.see_token(context.token());
+        self.check_token(context.token());
         self.hash = self.hash_after(0, context);
     }
 
-    /// Adds a call that can change the partition to the hash.
+    /// Checks and hashes a mutating call.
     fn record(&mut self, input: u64, context: &mut Context<'_>) {
         let [first, second] =
             [context.new_id(), context.new_id()].map(|id| ((id >> 64) as u64, id as u64));
@@ -116,12 +116,12 @@ impl Witness {
         assert_ne!(context.seed(), self.seed, "two calls share a seed");
         self.id = second;
         self.seed = context.seed();
-        self.see_token(context.token());
+        self.check_token(context.token());
 
         self.hash = self.hash_after(input ^ second.1, context);
     }
 
-    fn see_token(&mut self, token: u64) {
+    fn check_token(&mut self, token: u64) {
         assert!(
             self.token < token && token < 1 << 53,
             "the token {token} follows {}",
@@ -151,9 +151,8 @@ impl Witness {
     }
 }
 
-/// Runs `call` on the first partition in `parts`, which holds the timers, and mixes that
-/// partition's new hash into those of the others. A timer that `call` sets claims the same
-/// partitions. Returns their combined hash.
+/// Runs `call` on the first partition, which holds the timers, mixes its hash into the others, and
+/// returns the combined hash. A timer set by `call` claims the same partitions.
 pub(super) fn across<S>(
     parts: &mut Parts<S>,
     witness: fn(&mut S) -> &mut Witness,
@@ -169,47 +168,51 @@ pub(super) fn across<S>(
             .set_timer(context, id, at)
             .expect("there are few timers");
     }
-    parts
-        .iter_mut()
-        .skip(1)
-        .for_each(|other| witness(other).see_token(context.token()));
-    parts.iter_mut().map(witness).fold(0, |before, witness| {
-        witness.hash = scramble(witness.hash ^ before);
-        witness.hash
-    })
+
+    for other in parts.iter_mut().skip(1) {
+        witness(other).check_token(context.token());
+    }
+    let mut hash = 0;
+    for part in parts.iter_mut() {
+        let witness = witness(part);
+        hash = scramble(witness.hash ^ hash);
+        witness.hash = hash;
+    }
+    hash
 }
 
-/// Draws the bits of a tag that concern a [`Witness`]. They are the upper two.
-pub(super) fn draw_bits(options: &Options, details: &mut SmallRng) -> u64 {
-    (if details.random_bool(options.workload.reminders) {
-        REMINDS
-    } else {
-        0
-    }) | if options.panics() { LOSES_TIMERS } else { 0 }
+/// Generates the top two bits of a tag, which control the [`Witness`].
+pub(super) fn random_bits(options: &Options, details: &mut SmallRng) -> u64 {
+    let mut bits = 0;
+    if details.random_bool(options.workload.reminders) {
+        bits |= REMINDS;
+    }
+    if options.panics() {
+        bits |= LOSES_TIMERS;
+    }
+    bits
 }
 
-/// Returns a number that no other request of the run has. It is below 2^32.
+/// Returns a number below 2^32 that's unique to this request within the run.
 pub(super) fn unique(client: &SimulatedClient) -> u64 {
     (client.number() as u64 + 1) << 24 | (client.sent() + 1)
 }
 
-/// Returns the cost of the request with this tag: short, medium or long.
 pub(super) fn cost(tag: u64) -> Duration {
     Duration::from_micros([0, 10, 100][(scramble(tag) % 3) as usize])
 }
 
-/// Returns the partitions of a request: that of its register, and for some tags a second one.
+/// Claims the register's partition and, for some tags, a second one.
 pub(super) fn needs(register: u64, tag: u64) -> Needs {
-    let drawn = scramble(tag);
-    if drawn.is_multiple_of(5) {
-        Needs::several([register, drawn])
+    let hash = scramble(tag);
+    if hash.is_multiple_of(5) {
+        Needs::several([register, hash])
     } else {
         Needs::one(register)
     }
 }
 
-/// Returns the partitions that are notified when `client`'s session opens or closes: none, one or
-/// all.
+/// Notifies none, one or all partitions of a session's start and end.
 pub(super) fn session_needs(client: ClientId) -> Needs {
     match scramble(client.0) % 8 {
         0 => Needs::NONE,

@@ -1,7 +1,6 @@
-//! Random logs, which must give the same results with workers as on one thread
-//! (docs/internals/protocol/services.md#parallel-execution).
+//! Checks that random logs give the same results with workers as on one thread.
 //!
-//! In a real cluster's log, a request seldom directly follows an entry that makes it invalid, such
+//! In a real cluster's log, a request rarely comes right after an entry that invalidates it, such
 //! as the end of its session. These logs need no cluster, and are full of such pairs.
 
 use std::collections::VecDeque;
@@ -29,40 +28,39 @@ use simulator::twin::Twin;
 use simulator::world::client_address;
 
 const TICK: Duration = Duration::from_millis(2);
-/// Id of the timer on which the service panics.
+/// The timer id that makes the service panic.
 const FATAL: u64 = 99;
 
 type Machine = Typed<Parallel<History>>;
 
-/// What happened during the execution of one random log.
+/// What happened while executing a random log.
 #[derive(Clone, Copy, Debug)]
 pub struct Compared {
-    /// Whether the service has panicked.
+    /// Whether the service panicked.
     pub has_halted: bool,
-    /// Number of requests that have run on workers.
+    /// Number of requests that ran on workers.
     pub on_workers: u64,
 }
 
-/// Executes the random log of `seed` with a partitioned service, both with workers and on one
-/// thread. `flaw` adds a bug to the service.
+/// Executes the log for `seed` with a partitioned service, both with workers and on one thread.
+/// `flaw` adds a bug to the service.
 ///
 /// # Errors
-/// The result with workers differs from that on one thread.
+/// Fails if the results differ.
 pub fn compare_partitioned(seed: u64, flaw: Option<Flaw>) -> Result<Compared, Violation> {
     compare::<Machine>(seed, flaw)
 }
 
-/// Executes the random log of `seed` with a service that begins writes early, before the preceding
-/// entries are applied.
+/// Executes the log for `seed` with a service that starts writes before the preceding entries are
+/// applied.
 ///
 /// # Errors
-/// The result differs from that of a service that executes one entry after the other.
+/// Fails if the result differs from sequential execution.
 pub fn compare_eager(seed: u64) -> Result<Compared, Violation> {
     compare::<Eager>(seed, None)
 }
 
-/// Executes the random log of `seed` on one thread and with workers, and compares the results. The
-/// single thread skips the first entry that panics. The run with workers must halt there.
+/// The single thread skips the first entry that panics, and the run with workers must halt there.
 fn compare<M: StateMachine + Default>(
     seed: u64,
     flaw: Option<Flaw>,
@@ -70,15 +68,20 @@ fn compare<M: StateMachine + Default>(
     let mut rng = stream(seed, "log", 0);
     let mut config = ApplierConfig::new(NodeId(1));
     let sessions = &mut config.settings.sessions;
-    (sessions.seq_window, sessions.session_expiry) = (32, TICK * rng.random_range(20..200));
-    (sessions.sessions_max, sessions.cache_bytes_max) =
-        (if seed.is_multiple_of(4) { 3 } else { 1000 }, 2000);
+    sessions.seq_window = 32;
+    sessions.session_expiry = TICK * rng.random_range(20..200);
+    sessions.sessions_max = if seed.is_multiple_of(4) { 3 } else { 1000 };
+    sessions.cache_bytes_max = 2000;
     let log = with_bundles(random_log(&mut rng, flaw), &mut stream(seed, "bundles", 0));
+
+    // Find out where the flaw halts the service.
     let mut trial = Applier::new(M::default(), config.clone());
     if flaw.is_some() {
-        _ = log
-            .iter()
-            .try_for_each(|work| trial.handle(work.clone(), &mut |_, _| ()).map(drop));
+        for work in &log {
+            if trial.handle(work.clone(), &mut |_, _| ()).is_err() {
+                break;
+            }
+        }
     }
 
     let workers = rng.random_range(1..8);
@@ -93,6 +96,7 @@ fn compare<M: StateMachine + Default>(
         ApplierConfig { workers, ..config },
         rng,
     );
+
     for work in log {
         let mut packets: Vec<(Address, Bytes)> = Vec::new();
         let mut send = |to, packet| packets.push((to, packet));
@@ -109,6 +113,7 @@ fn compare<M: StateMachine + Default>(
         twin.expect(&packets);
         twin.follow(work, original.take_digest())?;
     }
+
     twin.catch_up(&original)?;
     if twin.applier().halt() != trial.halt() {
         return Err(differs(format!(
@@ -117,6 +122,7 @@ fn compare<M: StateMachine + Default>(
             trial.halt()
         )));
     }
+
     Applier::new(M::default(), ApplierConfig::new(NodeId(2)))
         .restore(&mut &original.snapshot()[..])
         .map_err(|error| differs(format!("the last state cannot be restored: {error}")))?;
@@ -126,34 +132,22 @@ fn compare<M: StateMachine + Default>(
     })
 }
 
-/// Returns a random log. It has duplicate, fenced and refused requests, sessions that open and end,
-/// reads that bypass the log, and requests for a state hash.
+/// Generates a log with duplicate, fenced and refused requests, sessions that open and close,
+/// direct reads, and state hash requests.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let mut log = Vec::new();
     let mut clients = vec![1];
     let mut time = Instant::ZERO;
     for index in 1..200_u64 {
         time += TICK * rng.random_range(0..2);
-        let sets_timer = flaw == Some(Flaw::PanicsBeforeTimer) && (96..100).contains(&index);
-        let flaw = flaw.filter(|_| index == 100 || sets_timer);
         let client = clients[rng.random_range(0..clients.len())];
-        let mut request = Request {
-            is_read: rng.random_ratio(1, 3) && flaw.is_none(),
-            partition: rng.random_range(0..8),
-            second: (rng.random_ratio(1, 4) || flaw == Some(Flaw::UsesUndeclared))
-                .then(|| rng.random_range(0..8)),
-            cost_us: [0, 10, 100][rng.random_range(0..3)],
-            flaw,
-        };
-        if flaw == Some(Flaw::PanicsBeforeTimer) {
-            (request.partition, request.second, request.cost_us) =
-                (0, sets_timer.then_some(index - 95), 100);
-        }
+        let request = random_request(rng, index, flaw);
         let mut body = if rng.random_ratio(1, 60) {
             with_key(&encode(&request), "key")
         } else {
             encode(&request)
         };
+
         let seq = index - client + rng.random_range(1..8);
         let session = Session {
             client,
@@ -162,29 +156,30 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
         };
         let address = client_address(0);
         let rid = index as u16;
-        let session = rng.random_ratio(4, 5).then_some(session);
+        let has_session = rng.random_ratio(4, 5);
         let mut head = RequestHead {
             client: address,
             rid,
-            session,
+            session: if has_session { Some(session) } else { None },
             only_reads: index % 29 == 0,
             ..RequestHead::NONE
         };
+
         let mut kind = EntryKind::Request;
-        match if index == 1 {
+        // The first entry always opens a session.
+        let choice = if index == 1 {
             0
         } else {
             rng.random_range(0..60)
-        } {
+        };
+        match choice {
             0..3 => {
-                (kind, head.session) = (
-                    EntryKind::SessionOpen,
-                    Some(Session {
-                        client: 0,
-                        seq,
-                        first_unacked: index % 2,
-                    }),
-                );
+                kind = EntryKind::SessionOpen;
+                head.session = Some(Session {
+                    client: 0,
+                    seq,
+                    first_unacked: index % 2,
+                });
                 body = if index % 16 == 0 {
                     ClientHello::default().named("another").emit()
                 } else {
@@ -193,7 +188,11 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                 clients = [&clients[clients.len().saturating_sub(2)..], &[index]].concat();
             }
             3..5 => {
-                let end = rng.random::<bool>().then_some(SessionEnd::Closed);
+                let end = if rng.random() {
+                    Some(SessionEnd::Closed)
+                } else {
+                    None
+                };
                 let update = SessionUpdate {
                     client,
                     key: 0,
@@ -203,20 +202,22 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                     rid,
                     number: 0,
                 };
-                (kind, body) = (
-                    EntryKind::Tick,
-                    TickEntry {
-                        updates: vec![update],
-                        ..TickEntry::default()
-                    }
-                    .emit(),
-                );
+                let tick = TickEntry {
+                    updates: vec![update],
+                    ..TickEntry::default()
+                };
+                kind = EntryKind::Tick;
+                body = tick.emit();
             }
             5 => log.push(Work::Digest),
             6 => log.push(Work::RetransmitReply { request: head }),
             7 => log.push(Work::ReplyAt(index, client_address(1))),
             8..14 => {
-                let leader_time = rng.random_bool(0.5).then_some(Instant::ZERO);
+                let leader_time = if rng.random_bool(0.5) {
+                    Some(Instant::ZERO)
+                } else {
+                    None
+                };
                 let read = DirectRead {
                     request: head,
                     body: body.clone(),
@@ -229,9 +230,10 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             }
             _ => {}
         }
+
         head.body_len = body.len() as u32;
         let read_only = request.is_read && kind == EntryKind::Request;
-        let replier = NodeId(1 + u16::from(index % 7 == 0));
+        let replier = NodeId(if index % 7 == 0 { 2 } else { 1 });
         let entry = Entry {
             kind,
             read_only,
@@ -252,76 +254,101 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     log
 }
 
-/// In half of the calls, turns some requests of `log` into bundles (entries with several
-/// operations). The added operations have adjacent sequence numbers, so many are duplicates.
+/// Generates the request at `index`. The one at index 100 triggers `flaw`.
+fn random_request(rng: &mut SmallRng, index: u64, flaw: Option<Flaw>) -> Request {
+    let sets_timer = flaw == Some(Flaw::PanicsBeforeTimer) && (96..100).contains(&index);
+    let flaw = if index == 100 || sets_timer {
+        flaw
+    } else {
+        None
+    };
+
+    let mut request = Request {
+        is_read: rng.random_ratio(1, 3) && flaw.is_none(),
+        partition: rng.random_range(0..8),
+        second: if rng.random_ratio(1, 4) || flaw == Some(Flaw::UsesUndeclared) {
+            Some(rng.random_range(0..8))
+        } else {
+            None
+        },
+        cost_us: [0, 10, 100][rng.random_range(0..3)],
+        flaw,
+    };
+    if flaw == Some(Flaw::PanicsBeforeTimer) {
+        request.partition = 0;
+        request.second = if sets_timer { Some(index - 95) } else { None };
+        request.cost_us = 100;
+    }
+    request
+}
+
+/// Half of the time, turns some requests into bundles. The added operations have adjacent sequence
+/// numbers, so many are duplicates.
 fn with_bundles(log: Vec<Work>, rng: &mut SmallRng) -> Vec<Work> {
     let share = if rng.random() { 0.25 } else { 0.0 };
-    let mut all = Vec::new();
+    let mut bundled = Vec::new();
     for work in log {
-        let (own, session) = match &work {
-            Work::Apply(
-                own @ Committed {
-                    entry:
-                        Entry {
-                            kind: EntryKind::Request,
-                            request:
-                                RequestHead {
-                                    session: Some(session),
-                                    ..
-                                },
-                            ..
-                        },
-                    ..
-                },
-            ) if rng.random_bool(share) => (own, *session),
-            _ => {
-                all.push(work);
-                continue;
-            }
-        };
-        let count: u8 = rng.random_range(2..6);
-        let own_position = rng.random_range(0..u64::from(count).min(session.seq));
-        for position in 0..count {
-            let other = Request {
-                is_read: own.entry.read_only || rng.random_ratio(1, 8),
-                partition: rng.random_range(0..8),
-                second: rng.random_ratio(1, 4).then(|| rng.random_range(0..8)),
-                cost_us: [0, 10, 100][rng.random_range(0..3)],
-                flaw: None,
-            };
-            let (read_only, body) = if own_position == u64::from(position) {
-                (own.entry.read_only, own.body.clone())
-            } else {
-                (other.is_read, encode(&other))
-            };
-            let session = Some(Session {
-                seq: session.seq + u64::from(position) - own_position,
-                ..session
-            });
-            let request = RequestHead {
-                session,
-                body_len: body.len() as u32,
-                bundling: Bundling::Member,
-                ..own.entry.request
-            };
-            let entry = Entry {
-                read_only,
-                request,
-                ..own.entry
-            };
-            let part = Part {
-                position,
-                is_last: position + 1 == count,
-            };
-            all.push(Work::Apply(Committed {
-                entry,
-                body,
-                part,
-                ..*own
-            }));
+        if let Work::Apply(committed) = &work
+            && committed.entry.kind == EntryKind::Request
+            && let Some(session) = committed.entry.request.session
+            && rng.random_bool(share)
+        {
+            push_bundle(&mut bundled, committed, session, rng);
+        } else {
+            bundled.push(work);
         }
     }
-    all
+    bundled
+}
+
+/// Appends a bundle that contains `original` at a random position.
+fn push_bundle(log: &mut Vec<Work>, original: &Committed, session: Session, rng: &mut SmallRng) {
+    let count: u8 = rng.random_range(2..6);
+    let original_position = rng.random_range(0..u64::from(count).min(session.seq));
+    for position in 0..count {
+        let other = Request {
+            is_read: original.entry.read_only || rng.random_ratio(1, 8),
+            partition: rng.random_range(0..8),
+            second: if rng.random_ratio(1, 4) {
+                Some(rng.random_range(0..8))
+            } else {
+                None
+            },
+            cost_us: [0, 10, 100][rng.random_range(0..3)],
+            flaw: None,
+        };
+        let (read_only, body) = if original_position == u64::from(position) {
+            (original.entry.read_only, original.body.clone())
+        } else {
+            (other.is_read, encode(&other))
+        };
+
+        let session = Some(Session {
+            seq: session.seq + u64::from(position) - original_position,
+            ..session
+        });
+        let request = RequestHead {
+            session,
+            body_len: body.len() as u32,
+            bundling: Bundling::Member,
+            ..original.entry.request
+        };
+        let entry = Entry {
+            read_only,
+            request,
+            ..original.entry
+        };
+        let part = Part {
+            position,
+            is_last: position + 1 == count,
+        };
+        log.push(Work::Apply(Committed {
+            entry,
+            body,
+            part,
+            ..*original
+        }));
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -333,16 +360,17 @@ struct Request {
     flaw: Option<Flaw>,
 }
 
-/// A deliberate bug of the service, which one request of a random log triggers.
+/// A bug in the service, triggered by one request in the log.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Flaw {
     /// The write panics.
     Panics,
-    /// The write uses a partition that it has not declared.
+    /// The write uses a partition that it didn't declare.
     UsesUndeclared,
     /// The write sets a timer that panics.
     SetsFatalTimer,
-    /// Requests for two partitions set timers for both. Then a request for the first one panics.
+    /// Several requests set timers across two partitions, and then a request for the first one
+    /// panics.
     PanicsBeforeTimer,
 }
 
@@ -356,7 +384,7 @@ impl Flaw {
     ];
 }
 
-/// A hash of all calls of a partition, so that each reply shows their order.
+/// Hashes all calls to a partition, so that replies reveal their order.
 #[derive(Default, Serialize, Deserialize)]
 struct History(u64);
 
@@ -370,7 +398,7 @@ impl History {
         )
     }
 
-    fn note(&mut self, context: &mut Context<'_, u64>) {
+    fn record(&mut self, context: &mut Context<'_, u64>) {
         self.0 = self.after(context);
         match (self.0 % 8, self.0 >> 62, context.client()) {
             (0, id, _) => context
@@ -382,11 +410,11 @@ impl History {
         }
     }
 
-    fn note_across(parts: &mut Parts<Self>, value: u64, context: &mut Context<'_, u64>) {
-        parts
-            .iter_mut()
-            .for_each(|part| part.0 = scramble(part.0) ^ value);
-        // The ids are those of `note`, so that single partitions cancel and replace these timers.
+    fn record_across(parts: &mut Parts<Self>, value: u64, context: &mut Context<'_, u64>) {
+        for part in parts.iter_mut() {
+            part.0 = scramble(part.0) ^ value;
+        }
+        // Use the same ids as `record`, so that single partitions cancel and replace these timers.
         let id = value >> 62;
         if value.is_multiple_of(3) {
             parts
@@ -410,7 +438,7 @@ impl Service for History {
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, u64>) -> u64 {
-        self.note(context);
+        self.record(context);
         assert_ne!(request.flaw, Some(Flaw::Panics));
         assert_ne!(
             (request.flaw, request.second),
@@ -429,16 +457,16 @@ impl Service for History {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, u64>) {
-        self.note(context);
+        self.record(context);
         assert_ne!(id, FATAL);
     }
 
     fn session_opened(&mut self, _: ClientId, context: &mut Context<'_, u64>) {
-        self.note(context);
+        self.record(context);
     }
 
     fn session_closed(&mut self, _: ClientId, _: SessionEnd, context: &mut Context<'_, u64>) {
-        self.note(context);
+        self.record(context);
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -454,11 +482,10 @@ impl ParallelService for History {
     }
 
     fn needs(request: &Request) -> Needs {
-        request
-            .second
-            .map_or(Needs::one(request.partition), |second| {
-                Needs::several([request.partition, second])
-            })
+        match request.second {
+            Some(second) => Needs::several([request.partition, second]),
+            None => Needs::one(request.partition),
+        }
     }
 
     fn session_needs(client: ClientId, _: Option<SessionEnd>) -> Needs {
@@ -466,7 +493,10 @@ impl ParallelService for History {
     }
 
     fn read_view(&self) -> Option<Self> {
-        (!self.0.is_multiple_of(3)).then_some(Self(self.0))
+        if self.0.is_multiple_of(3) {
+            return None;
+        }
+        Some(Self(self.0))
     }
 
     fn apply_across(
@@ -479,15 +509,18 @@ impl ParallelService for History {
                 .set_timer(context, context.index(), context.now() + TICK * 3)
                 .expect("there are few timers");
         }
-        let reply = parts
-            [request.partition + u64::from(request.flaw == Some(Flaw::UsesUndeclared))]
-        .apply(request, context);
-        Self::note_across(parts, reply, context);
+
+        let partition = match request.flaw {
+            Some(Flaw::UsesUndeclared) => request.partition + 1,
+            _ => request.partition,
+        };
+        let reply = parts[partition].apply(request, context);
+        Self::record_across(parts, reply, context);
         reply
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, u64>) {
-        Self::note_across(parts, scramble(id ^ context.seed()), context);
+        Self::record_across(parts, scramble(id ^ context.seed()), context);
     }
 
     fn query_across(parts: &Parts<Self>, _: Request, context: &QueryContext) -> u64 {
@@ -497,8 +530,7 @@ impl ParallelService for History {
     }
 }
 
-/// A service that begins every write early, and checks that `apply` completes the begun writes in
-/// order, without skipping one.
+/// Starts every write early, and checks that `apply` completes them in order without skipping any.
 #[derive(Default)]
 struct Eager(VecDeque<u64>);
 
@@ -510,8 +542,9 @@ impl StateMachine for Eager {
     }
 
     fn begin(&mut self, _: &Bytes, context: &QueryContext, class: Class) -> bool {
-        self.0
-            .extend((class == Class::Write).then_some(context.index()));
+        if class == Class::Write {
+            self.0.push_back(context.index());
+        }
         true
     }
 

@@ -1,8 +1,8 @@
-//! Virtual worker threads around the real scheduler
-//! (docs/internals/protocol/services.md#parallel-execution).
+//! Runs the real scheduler with virtual worker threads. See
+//! docs/internals/protocol/services.md#parallel-execution.
 //!
-//! Random [`logs`] check results: jobs end in random order, and must agree with one thread. A
-//! [`Model`] measures speed: its jobs take virtual time.
+//! Random [`logs`] check correctness by finishing jobs in random order, while a [`Model`] measures
+//! speed in virtual time.
 
 pub mod logs;
 mod model;

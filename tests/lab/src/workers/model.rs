@@ -1,4 +1,4 @@
-//! The execution of one node in virtual time: [`Model`].
+//! Models one node's execution in virtual time.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
@@ -18,16 +18,14 @@ use rand::rngs::SmallRng;
 
 use simulator::streams::stream;
 
-/// The time that threads spend beside the service's own work.
+/// The threads' overhead on top of the service's own work.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
-    /// Time for each request on the apply thread: the session check, the cached reply and the
-    /// response.
+    /// The apply thread's time per request, for the session check, reply cache and response.
     pub entry: Duration,
-    /// Additional time for each request that goes through the scheduler.
+    /// Extra time for a request that goes through the scheduler.
     pub dispatch: Duration,
-    /// Time to pass a job through the queue between the apply thread and a worker. Both threads pay
-    /// it.
+    /// Time to pass a job between the apply thread and a worker, paid by both.
     pub queue: Duration,
     /// Duration of the system call that wakes a thread.
     pub wake_call: Duration,
@@ -36,8 +34,7 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/reference/performance/models.md, as the `workers` benchmark has measured
-    /// them.
+    /// The costs in docs/reference/performance/models.md, measured by the `workers` benchmark.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),
         dispatch: Duration::from_nanos(799),
@@ -47,14 +44,14 @@ impl Costs {
     };
 }
 
-/// An operation of a load.
+/// An operation to execute.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
     /// Whether the operation reads or writes.
     pub class: Class,
-    /// The partition that the operation accesses, modulo 64.
+    /// The partition that it accesses, modulo 64.
     pub partition: u8,
-    /// The time that the service needs to execute the operation.
+    /// Its service time.
     pub cost: Duration,
 }
 
@@ -63,12 +60,13 @@ pub struct Operation {
 pub enum Load {
     /// Poisson arrivals at this rate per second.
     Open(f64),
-    /// All operations wait from the beginning.
+    /// All operations are queued from the start.
     Saturated,
 }
 
-/// The apply thread of a node and its workers, each on a core of its own. The real applier makes
-/// all decisions. The model has no network, so a latency lasts from the commit to the reply.
+/// A node's apply thread and workers, each on its own core, driven by the real applier.
+///
+/// There is no network, so latency is measured from commit to reply.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
     /// Number of workers; 0 executes everything on one thread.
@@ -82,36 +80,40 @@ pub struct Model {
 pub struct Measured {
     /// Operations per second.
     pub rate: f64,
-    /// Latency and service time of each operation.
-    latencies: Vec<(Duration, Duration)>,
+    samples: Vec<Sample>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    cost: Duration,
+    latency: Duration,
 }
 
 impl Measured {
-    /// The 99th percentile of the latency of the operations with this service time.
+    /// Returns the p99 latency of the operations with this service time.
     pub fn p99(&self, cost: Duration) -> Option<Duration> {
-        let mut class: Vec<_> = self
-            .latencies
+        let mut latencies: Vec<_> = self
+            .samples
             .iter()
-            .filter(|of| of.1 == cost)
-            .map(|of| of.0)
+            .filter(|sample| sample.cost == cost)
+            .map(|sample| sample.latency)
             .collect();
-        class.sort_unstable();
-        class.get(class.len() * 99 / 100).copied()
+        latencies.sort_unstable();
+        latencies.get(latencies.len() * 99 / 100).copied()
     }
 }
 
-/// Number of unapplied entries that the leader of three nodes permits by default: 32 for each node
-/// that can be chosen to reply.
+/// The default limit on unapplied entries with three nodes: 32 per replier.
 const IN_FLIGHT_MAX: u64 = 96;
 
 impl Model {
-    /// Executes `count` operations.
+    /// Executes `count` operations from `generate`.
     pub fn run(
         self,
         seed: u64,
         load: Load,
         count: usize,
-        draw: impl Fn(&mut SmallRng) -> Operation,
+        generate: impl Fn(&mut SmallRng) -> Operation,
     ) -> Measured {
         let mut rng = stream(seed, "model", 0);
         let mut at = Instant::ZERO;
@@ -119,8 +121,12 @@ impl Model {
             if let Load::Open(rate) = load {
                 at += Duration::from_secs_f64(-(1.0 - rng.random::<f64>()).ln() / rate);
             }
-            (at, draw(&mut rng))
+            Arrival {
+                at,
+                operation: generate(&mut rng),
+            }
         };
+
         let config = ApplierConfig {
             workers: self.workers,
             ..ApplierConfig::new(NodeId(1))
@@ -136,15 +142,21 @@ impl Model {
             running: VecDeque::new(),
             answered: Vec::new(),
         };
-        let mut latencies = Vec::with_capacity(count);
-        while latencies.len() < count {
+
+        let mut samples = Vec::with_capacity(count);
+        while samples.len() < count {
             run.turn();
-            let answered = run.answered.drain(..).map(|number| run.arrivals[number]);
-            latencies.extend(answered.map(|(at, operation)| (run.now.since(at), operation.cost)));
+            for number in run.answered.drain(..) {
+                let Arrival { at, operation } = run.arrivals[number];
+                samples.push(Sample {
+                    cost: operation.cost,
+                    latency: run.now.since(at),
+                });
+            }
         }
         Measured {
             rate: count as f64 / run.now.since(Instant::ZERO).as_secs_f64(),
-            latencies,
+            samples,
         }
     }
 }
@@ -152,41 +164,51 @@ impl Model {
 /// Index of the first operation. The entry before it opens the session.
 const FIRST: u64 = 2;
 
+#[derive(Clone, Copy)]
+struct Arrival {
+    at: Instant,
+    operation: Operation,
+}
+
+struct Running {
+    end: Instant,
+    worker: usize,
+    job: Box<Job>,
+}
+
 struct Run {
     costs: Costs,
     applier: Applier,
-    arrivals: Vec<(Instant, Operation)>,
+    arrivals: Vec<Arrival>,
     arrived: usize,
     backlog: VecDeque<Work>,
-    /// The current virtual time of the apply thread.
+    /// The apply thread's clock.
     now: Instant,
-    /// When each worker ends its last job.
+    /// When each worker finishes its last job.
     free_at: Vec<Instant>,
-    /// The dispatched jobs, each with its end time and the index of its worker, ordered by end
-    /// time.
-    running: VecDeque<((Instant, usize), Box<Job>)>,
-    /// Numbers of the operations that were answered in the current step of the apply thread.
+    /// Ordered by end time.
+    running: VecDeque<Running>,
+    /// The operations answered in the current turn.
     answered: Vec<usize>,
 }
 
 impl Run {
-    /// Executes one step of the apply thread, with the same priorities as the real runtime.
+    /// Runs one step of the apply thread, with the real runtime's priorities.
     fn turn(&mut self) {
         while self.next_arrival().is_some_and(|at| at <= self.now) {
-            self.backlog.push_back(entry(
-                FIRST + self.arrived as u64,
-                Some(self.arrivals[self.arrived].1),
-            ));
+            let operation = self.arrivals[self.arrived].operation;
+            self.backlog
+                .push_back(entry(FIRST + self.arrived as u64, Some(operation)));
             self.arrived += 1;
         }
+
         let send = &mut |_, packet: Bytes| self.answered.extend(number_in(&packet));
         let route = self.applier.route(self.backlog.iter());
-        match (
-            route,
-            (route != Route::Wait)
-                .then(|| self.backlog.pop_front())
-                .flatten(),
-        ) {
+        let work = match route {
+            Route::Wait => None,
+            _ => self.backlog.pop_front(),
+        };
+        match (route, work) {
             (Route::Schedule(plan), Some(work)) => {
                 self.now += self.costs.entry + self.costs.dispatch;
                 self.applier.schedule(work, plan);
@@ -209,11 +231,10 @@ impl Run {
     }
 
     fn next_arrival(&self) -> Option<Instant> {
-        let has_room = FIRST + self.arrived as u64 <= self.applier.applied() + IN_FLIGHT_MAX;
-        self.arrivals
-            .get(self.arrived)
-            .filter(|_| has_room)
-            .map(|(at, _)| *at)
+        if FIRST + self.arrived as u64 > self.applier.applied() + IN_FLIGHT_MAX {
+            return None;
+        }
+        Some(self.arrivals.get(self.arrived)?.at)
     }
 
     fn dispatch(&mut self, job: Box<Job>) {
@@ -222,14 +243,11 @@ impl Run {
         let poll = poll_time(self.free_at.len());
         let is_asleep = |free_at: &Instant| *free_at + poll < now;
         let has_poller = self.free_at.iter().any(|at| *at <= now && !is_asleep(at));
-        if let Some(sleeper) = self
-            .free_at
-            .iter_mut()
-            .find(|at| is_asleep(at) && !has_poller)
-        {
+        if !has_poller && let Some(sleeper) = self.free_at.iter_mut().find(|at| is_asleep(at)) {
             *sleeper = now + self.costs.wake_delay;
             self.now += self.costs.wake_call;
         }
+
         let awake = self
             .free_at
             .iter_mut()
@@ -239,45 +257,44 @@ impl Run {
             .min_by_key(|(_, at)| **at)
             .expect("a worker is awake now");
         *free_at = now.max(*free_at) + self.costs.queue + job.cost();
-        let earlier = self
-            .running
-            .iter()
-            .rposition(|((end, _), _)| end <= free_at);
-        self.running.insert(
-            earlier.map_or(0, |earlier| earlier + 1),
-            ((*free_at, worker), job),
-        );
+
+        let end = *free_at;
+        let earlier = self.running.iter().rposition(|running| running.end <= end);
+        let index = earlier.map_or(0, |earlier| earlier + 1);
+        self.running.insert(index, Running { end, worker, job });
     }
 
-    /// Waits until there is work.
+    /// Advances the clock to the next arrival or finished job.
     fn wait(&mut self) {
         let (end, worker) = self
             .running
             .front()
-            .map_or((Instant::FAR_FUTURE, 0), |(key, _)| *key);
+            .map_or((Instant::FAR_FUTURE, 0), |running| {
+                (running.end, running.worker)
+            });
         if end > self.now {
             let next = self.next_arrival().map_or(end, |at| at.min(end));
             let sleeps = self.running.is_empty() || next > self.now + poll_time(self.free_at.len());
             if sleeps && next == end {
                 self.free_at[worker] += self.costs.wake_call;
             }
-            self.now = next
-                + if sleeps {
-                    self.costs.wake_delay
-                } else {
-                    self.costs.queue
-                };
+            let delay = if sleeps {
+                self.costs.wake_delay
+            } else {
+                self.costs.queue
+            };
+            self.now = next + delay;
         }
         self.collect();
     }
 
-    /// Completes the jobs that have ended.
+    /// Completes the jobs that have finished by now.
     fn collect(&mut self) {
         while self
             .running
             .front()
-            .is_some_and(|((end, _), _)| *end <= self.now)
-            && let Some((_, mut job)) = self.running.pop_front()
+            .is_some_and(|running| running.end <= self.now)
+            && let Some(Running { mut job, .. }) = self.running.pop_front()
         {
             job.run();
             self.applier.complete(job, &mut |_, packet| {
@@ -287,11 +304,10 @@ impl Run {
     }
 }
 
-/// Returns the committed entry at `index` for `operation`. With `None`, returns the entry that
-/// opens the session.
+/// Returns the committed entry for `operation`, or for opening the session if it's `None`.
 fn entry(index: u64, operation: Option<Operation>) -> Work {
-    let word = operation.map_or(0, |of| {
-        (of.cost.as_nanos() as u64) << 8 | u64::from(of.partition)
+    let word = operation.map_or(0, |operation| {
+        (operation.cost.as_nanos() as u64) << 8 | u64::from(operation.partition)
     });
     let session = operation.map(|_| Session {
         client: 1,
@@ -307,7 +323,7 @@ fn entry(index: u64, operation: Option<Operation>) -> Work {
         } else {
             EntryKind::SessionOpen
         },
-        read_only: operation.is_some_and(|of| of.class == Class::Read),
+        read_only: operation.is_some_and(|operation| operation.class == Class::Read),
         replier: NodeId(1),
         request: RequestHead {
             client: Address::v4(Ipv4Addr::LOCALHOST, 1),
@@ -333,14 +349,14 @@ fn last_word(bytes: &[u8]) -> u64 {
         .map_or(0, |word| u64::from_be_bytes(*word))
 }
 
-/// Number of the operation that a packet answers.
+/// Returns the number of the operation that `packet` answers.
 fn number_in(packet: &[u8]) -> Option<usize> {
     last_word(packet)
         .checked_sub(FIRST)
         .map(|number| number as usize)
 }
 
-/// A service whose requests state their cost and partition, and take only virtual time.
+/// A service whose requests specify their own cost and partition.
 #[derive(Default)]
 struct Timed;
 
@@ -386,7 +402,7 @@ impl ParallelMachine for Timed {
 mod tests {
     use super::*;
 
-    /// Eight cores: the network thread and the apply thread have one each.
+    /// Eight cores, minus the network and apply threads.
     const WORKERS: usize = 6;
 
     fn us(us: u64) -> Duration {
@@ -397,7 +413,7 @@ mod tests {
     fn long_operations_do_not_delay_short_ones() {
         for class in [Class::Read, Class::Write] {
             let p99 = |workers, share| {
-                let draw = |rng: &mut SmallRng| Operation {
+                let generate = |rng: &mut SmallRng| Operation {
                     class,
                     partition: rng.random(),
                     cost: us(if rng.random_bool(share) { 1000 } else { 1 }),
@@ -406,7 +422,7 @@ mod tests {
                     workers,
                     costs: Costs::RECORDED,
                 }
-                .run(1, Load::Open(5000.0), 10_000, draw)
+                .run(1, Load::Open(5000.0), 10_000, generate)
                 .p99(us(1))
                 .unwrap()
             };
@@ -427,7 +443,7 @@ mod tests {
             (1000, 1, 0.99),
             (1, 64, 1.0),
         ] {
-            let draw = |rng: &mut SmallRng| Operation {
+            let generate = |rng: &mut SmallRng| Operation {
                 class: Class::Write,
                 partition: rng.random_range(0..partitions),
                 cost: us(cost),
@@ -437,7 +453,7 @@ mod tests {
                     workers,
                     costs: Costs::RECORDED,
                 }
-                .run(1, Load::Saturated, 10_000, draw)
+                .run(1, Load::Saturated, 10_000, generate)
                 .rate
             };
             let gain = rate(WORKERS) / rate(0);

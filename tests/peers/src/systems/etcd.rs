@@ -11,7 +11,7 @@ use super::Durability;
 use crate::load::{self, Load, Measurement, Store, Workload};
 use crate::servers::{self, NODES};
 
-/// Maximum size of a member's database in bytes. Large values exceed the default of 2 GiB.
+/// A member's database size limit in bytes. Large values would exceed the default of 2 GiB.
 const QUOTA: u64 = 16 << 30;
 
 pub fn version() -> Result<String> {
@@ -100,7 +100,7 @@ impl Cluster {
         load::fill(&self.connect(leader).await?.kv_client(), workload).await
     }
 
-    /// Calls only the leader, which saves the hop from a follower.
+    /// Talks to the leader directly, which saves the hop through a follower.
     pub async fn measure(&self, load: Load) -> Result<Measurement> {
         let leader = self.leader().await?;
         let mut connections = Vec::new();
@@ -115,7 +115,7 @@ impl Cluster {
         Ok(self.members[member].start_kill()?)
     }
 
-    /// Starts a killed member again, with its data.
+    /// Restarts a killed member with its data.
     pub async fn restart(&mut self, member: usize) -> Result<()> {
         self.members[member].wait().await?;
         self.members[member] = self.spawn(member)?;
@@ -162,7 +162,7 @@ impl Cluster {
             ])
             .args(["--election-timeout", &self.timers.election_ms.to_string()])
             .args(["--quota-backend-bytes", &QUOTA.to_string()])
-            // At the default level, etcd would spend time on a warning for each slow request.
+            // At the default level, etcd would spend time logging a warning for each slow request.
             .args(["--logger", "zap", "--log-level", "error"])
             .arg("--data-dir")
             .arg(self.directory.path().join(member.to_string()))

@@ -10,7 +10,7 @@ use super::{Access, Case};
 use crate::load::{Load, Measurement, Operation, TIMEOUT};
 use crate::servers::{self, NODES};
 
-/// The part of the JSON of `bench run` that is needed here.
+/// The part of `bench run --json` that we need.
 #[derive(Deserialize)]
 struct Document {
     results: Results,
@@ -64,7 +64,7 @@ pub async fn measure(binary: &Path, case: Case, load: Load) -> Result<Measuremen
         .kill_on_drop(true);
     let output = command.output().await?;
 
-    // The exit code is 1 if the percentiles fail a statistical check. The other systems get no such
+    // Ignore the exit code, which is 1 if a statistical check fails. The other systems get no such
     // checks, so any run with a result counts.
     let document: Document = serde_json::from_slice(&output.stdout).with_context(|| {
         format!(

@@ -1,4 +1,4 @@
-//! The systems that are compared.
+//! The systems under comparison.
 
 pub mod etcd;
 pub mod hiqlite;
@@ -39,13 +39,13 @@ impl Durability {
     }
 }
 
-/// The way in which the load reaches a cluster.
+/// How the load reaches a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum Access {
     /// The system's client with its defaults, in a separate process.
     Remote,
-    /// HovercRaft's client, with a request for each operation.
+    /// HovercRaft's client, with one request per operation.
     Unbundled,
     /// hiqlite's client, inside the leader's process.
     InLeader,
@@ -61,11 +61,10 @@ pub struct Case {
 }
 
 impl Case {
-    /// Returns what is measured on one cluster. The result is empty if the system does not have
-    /// this durability.
+    /// Returns the cases for one cluster, or none if the system doesn't offer this durability.
     pub fn all(system: System, durability: Durability) -> Vec<Self> {
         let accesses: &[Access] = match (system, durability) {
-            // The levels on either side show the effect of bundles, so this row is not worth its
+            // The other two levels already show the effect of bundles, so skip this row to save
             // time.
             (System::Hovercraft, Durability::Os) => &[Access::Remote],
             (System::Hovercraft, _) => &[Access::Remote, Access::Unbundled],
@@ -83,14 +82,13 @@ impl Case {
                 operation,
             }));
         }
-        // The option that turns bundles off also sends reads through the log, which no user would
+        // The option that disables bundles also sends reads through the log, which no user would
         // do.
         cases.retain(|case| (case.access, case.operation) != (Access::Unbundled, Operation::Read));
         cases
     }
 
-    /// Whether the operation is linearizable. hiqlite's cache reads a replica without asking a
-    /// quorum.
+    /// hiqlite's cache reads from a replica without consulting a quorum.
     pub fn is_linearizable(&self) -> bool {
         (self.system, self.durability, self.operation)
             != (System::Hiqlite, Durability::Memory, Operation::Read)

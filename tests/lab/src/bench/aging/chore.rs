@@ -1,11 +1,10 @@
-//! [`Chore`]: what an operator does to a cluster while it ages.
+//! Routine maintenance on an aging cluster.
 
-/// A routine operation on a running cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Chore {
     Backup,
-    /// Kills a node and starts it again.
+    /// Kills and restarts a node.
     Restart,
-    /// Kills a node and deletes its data, so that it joins again and fetches the state.
+    /// Also deletes its data, so that it has to rejoin and fetch the state.
     Replace,
 }

@@ -1,25 +1,22 @@
-//! [`Jobs`]: the typed service of the `queue` workload.
+//! The typed service behind the `queue` workload.
 
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
-/// A job queue, written the obvious way: a worker takes the first row of a table, and nothing
-/// remembers where the queue starts.
+/// A naive job queue: popping scans for the table's first row instead of tracking the head.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Jobs {
     queue: Table<u64, String>,
     last_id: u64,
-    /// Data that only lies beside the queue.
+    /// Static data stored alongside the queue.
     files: Table<u64, String>,
 }
 
-/// A request to [`Jobs`]. The reply is the id of the affected row, or `None` if the queue is empty.
+/// The reply is the id of the affected row, or `None` if the queue is empty.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JobRequest {
-    /// Appends a job.
     Push(String),
-    /// Removes the oldest job.
     Pop,
     /// Stores data outside the queue.
     Store(String),

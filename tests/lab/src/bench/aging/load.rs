@@ -1,8 +1,8 @@
-//! [`Load`]: the thread that sends the requests of one workload.
+//! The thread that sends a workload's requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -17,20 +17,20 @@ use r2p2::Instant;
 
 use super::workload::{Requests, Shape, Workload};
 
-/// Interval at which the due operations are submitted together. They then share requests, so that
-/// the cost of the datagrams does not hide that of the tables.
+/// Operations are submitted in bursts so that they share requests. Otherwise the cost of the
+/// datagrams would hide that of the tables.
 const BURST_EVERY: Duration = Duration::from_millis(40);
-/// Writes in flight while the state is filled.
+/// Writes in flight during the fill.
 const FILL_WINDOW: usize = 256;
-/// Time for which a watcher takes its events before it dies and the next one starts.
+/// How long a watcher consumes events before it dies and the next one starts.
 const WATCHER_LIFE: Duration = Duration::from_secs(15);
-/// Number of dead watchers at any time. Their sessions last for a minute, like that of `kv watch`.
+/// Dead watchers at any time, so that their sessions linger for a minute, as with `kv watch`.
 const DEAD_WATCHERS: u32 = 4;
 
-/// The operations that have ended in some interval.
+/// The operations that completed in an interval.
 #[derive(Default)]
 pub(super) struct Tally {
-    /// Latencies of the successful operations, from the time at which they were due.
+    /// Latencies of successful operations, measured from when they were due.
     pub(super) latencies: Latencies,
     /// Operations without a reply, or with a wrong one.
     pub(super) failed: u64,
@@ -42,8 +42,13 @@ struct Shared {
     filled: AtomicU64,
     is_stopping: AtomicBool,
 }
+impl Shared {
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
-/// A running load. It first fills the state, and then sends operations at a constant rate.
+/// Fills the state, and then sends operations at a constant rate.
 pub(super) struct Load {
     shared: Arc<Shared>,
     fill_len: u64,
@@ -55,14 +60,15 @@ impl Load {
         let shared = Arc::<Shared>::default();
         let requests = Requests::new(workload, shape);
         let fill_len = requests.fill_len();
-        let own = Arc::clone(&shared);
+
+        let driver_shared = Arc::clone(&shared);
         let thread = thread::spawn(move || {
             let client = PipelinedClient::connect(&options)?;
             let mut driver = Driver {
                 workload,
                 requests,
                 client,
-                shared: own,
+                shared: driver_shared,
             };
             driver.fill()?;
             driver.run(shape.rate, &options)
@@ -74,23 +80,16 @@ impl Load {
         }
     }
 
-    /// The share of the state that is written, from 0 to 1.
+    /// Progress of the fill, from 0 to 1.
     pub(super) fn filled(&self) -> f64 {
         self.shared.filled.load(Ordering::Relaxed) as f64 / self.fill_len as f64
     }
 
-    /// Returns the operations that have ended since the last call.
     pub(super) fn take_tally(&self) -> Tally {
-        std::mem::take(
-            &mut self
-                .shared
-                .tally
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        std::mem::take(&mut self.shared.tally())
     }
 
-    /// Fails if the thread has given up.
+    /// Returns the thread's error, if it has failed.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
             return Ok(());
@@ -105,7 +104,9 @@ impl Load {
 impl Drop for Load {
     fn drop(&mut self) {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
-        _ = self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            _ = thread.join();
+        }
     }
 }
 
@@ -136,21 +137,12 @@ impl Driver {
                     .expect("each ticket completes once");
                 match completion.result {
                     Ok(_) => _ = self.shared.filled.fetch_add(1, Ordering::Relaxed),
-                    // The fill saturates the cluster on purpose.
-                    Err(error)
-                        if matches!(
-                            error.kind(),
-                            CallErrorKind::Timeout
-                                | CallErrorKind::Overloaded
-                                | CallErrorKind::Unavailable
-                        ) =>
-                    {
+                    // The fill saturates the cluster on purpose, so retry.
+                    Err(error) if is_transient(error.kind()) => {
                         in_flight.insert(self.client.submit(&request)?, request);
                     }
                     other => {
-                        return Err(
-                            format!("a write of the initial data ended as {other:?}").into()
-                        );
+                        return Err(format!("cannot write the initial data: {other:?}").into());
                     }
                 }
             }
@@ -159,12 +151,14 @@ impl Driver {
     }
 
     fn run(&mut self, rate: f64, options: &ClientOptions) -> Result<(), BoxError> {
-        let mut watchers = (self.workload == Workload::Watchers)
-            .then(|| Watchers::new(options))
-            .transpose()?;
+        let mut watchers = match self.workload {
+            Workload::Watchers => Some(Watchers::new(options)?),
+            _ => None,
+        };
         let mut due_times = BTreeMap::new();
         let mut burst_at = self.client.now();
         let mut owed = 0.0;
+
         while !self.is_stopping() {
             let mut refused = 0;
             while burst_at <= self.client.now() {
@@ -184,11 +178,7 @@ impl Driver {
             }
 
             let completions = self.client.wait(burst_at.since(self.client.now()))?;
-            let mut tally = self
-                .shared
-                .tally
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut tally = self.shared.tally();
             tally.failed += refused;
             for completion in completions {
                 let due = due_times
@@ -206,8 +196,15 @@ impl Driver {
     }
 }
 
-/// Clients that watch all keys. Only the newest is alive: the others are never polled again, which
-/// the cluster cannot tell from a killed process.
+fn is_transient(kind: CallErrorKind) -> bool {
+    matches!(
+        kind,
+        CallErrorKind::Timeout | CallErrorKind::Overloaded | CallErrorKind::Unavailable
+    )
+}
+
+/// Clients that watch all keys. Only the newest is polled, so to the cluster the others look like
+/// killed processes.
 struct Watchers {
     options: ClientOptions,
     clients: VecDeque<PipelinedClient>,
@@ -215,8 +212,8 @@ struct Watchers {
 }
 
 impl Watchers {
-    /// Starts with the dead watchers that the steady state has, so that the first minute is no
-    /// cheaper.
+    /// Starts with the steady-state number of dead watchers, so that the first minute is no cheaper
+    /// than the rest.
     fn new(options: &ClientOptions) -> Result<Self, BoxError> {
         let mut watchers = Self {
             options: options.clone(),
@@ -229,27 +226,27 @@ impl Watchers {
         Ok(watchers)
     }
 
-    /// Starts a watcher whose session expires `expiry` after its death.
+    /// Starts a watcher whose session expires `expiry` after it dies.
     fn add(&mut self, expiry: Duration) -> Result<(), BoxError> {
         let options = ClientOptions {
             session_expiry: Some(expiry),
             ..self.options.clone()
         };
         let mut client = PipelinedClient::<Bytes>::connect(&options)?;
-        client.submit(
-            &Request::Watch {
-                prefix: Bytes::new(),
-            }
-            .encode(),
-        )?;
-        // Nothing polls a dead watcher later, so the watch must have begun by then.
+        let watch = Request::Watch {
+            prefix: Bytes::new(),
+        };
+        client.submit(&watch.encode())?;
+
+        // Dead watchers are never polled again, so wait for the watch to be established.
         while client.outstanding() > 0 {
             for completion in client.wait(BURST_EVERY)? {
                 if completion.result.is_err() {
-                    return Err(format!("a watch ended as {:?}", completion.result).into());
+                    return Err(format!("cannot start a watch: {:?}", completion.result).into());
                 }
             }
         }
+
         self.clients.push_front(client);
         self.clients.truncate(2 + DEAD_WATCHERS as usize);
         Ok(())

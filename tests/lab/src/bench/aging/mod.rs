@@ -1,5 +1,6 @@
-//! `cargo lab bench aging`: whether clusters keep the speed and the size of their first minute.
-//! docs/operations/measuring.md defines the figures.
+//! `cargo lab bench aging`: checks that clusters don't slow down or grow over time.
+//!
+//! See docs/operations/measuring.md.
 
 mod chore;
 mod jobs;
@@ -29,32 +30,32 @@ use self::chore::Chore;
 pub(crate) use self::jobs::Jobs;
 use self::report::TABLE_HEAD;
 use self::subject::Subject;
-use self::workload::{OTHER_VALUE_LEN, Shape, Workload};
+use self::workload::{STATIC_VALUE_LEN, Shape, Workload};
 
 const NODES: u16 = 3;
-/// Length of the first and the last period, which are compared, and the time between two chores. A
-/// short run has shorter periods.
+/// The time between chores, and the length of the first and last periods that we compare. Short
+/// runs use less.
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 const PERIODS_MIN: u32 = 6;
 const SAMPLES_PER_PERIOD: u32 = 6;
-/// Maximum number of samples of one workload. A long run has longer intervals.
+/// Samples per workload. Long runs sample less often to stay within this.
 const SAMPLES_MAX: u32 = 2000;
-/// Interval at which the memory of the nodes is read.
+/// How often to read the nodes' memory usage.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 const CHORES: [Chore; 3] = [Chore::Backup, Chore::Restart, Chore::Replace];
 
-/// Check that queues, caches and watchers keep the speed of their first minute.
+/// Check that queues, caches and watchers don't slow down over time.
 ///
-/// Runs each workload on its own cluster of three durable nodes, all at the same time, with a
-/// cgroup that limits each node's memory. Every minute it takes a backup, restarts a node, or
-/// replaces one. The files are in $TMPDIR, which must be on a disk.
+/// Runs all workloads concurrently, each on its own cluster of three durable nodes, with each
+/// node's memory limited by a cgroup. Every minute it takes a backup, restarts a node, or replaces
+/// one. Files go to $TMPDIR, which must be on a disk.
 ///
 /// The run fails if a node dies, if an operation gets a wrong reply or none, or if an operation
 /// takes over 1.3 times as much CPU time in the last minute as in the first.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the run fails. Ctrl-C ends it early; the data so far is \
-                  judged.\n\nExamples:\n  sudo target/release/lab bench aging --out aging\n  sudo \
+    after_help = "Exits with code 1 if the run fails. Ctrl-C ends it early and checks the data so \
+                  far.\n\nExamples:\n  sudo target/release/lab bench aging --out aging\n  sudo \
                   target/release/lab bench aging --workloads queue --other-mb 4000\n  hovercraft \
                   bench aging --minutes 600 --memory-mib 0    ten hours, without root"
 )]
@@ -69,15 +70,21 @@ pub(crate) struct Args {
     #[arg(long, value_name = "RATE", value_parser = parse_rate, default_value = "1k")]
     rate: f64,
     /// Number of rows that each workload keeps, at least 1000.
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1000..=1 << 32))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100_000,
+        value_parser = clap::value_parser!(u64).range(1000..=1 << 32)
+    )]
     rows: u64,
-    /// Data that lies beside each workload and never changes, in MB.
+    /// Amount of static data stored alongside each workload, in MB.
     #[arg(long, value_name = "MB", default_value_t = 0)]
     other_mb: u32,
-    /// Memory of each node in MiB, including its page cache; 0 for no limit. A limit needs root.
+    /// Memory limit per node in MiB, including its page cache, or 0 for none. A limit requires
+    /// root.
     #[arg(long, value_name = "MIB", default_value_t = 256)]
     memory_mib: u32,
-    /// Failures that an acknowledged write survives: os or sync.
+    /// Durability of acknowledged writes: os or sync.
     #[arg(long, value_enum, default_value = "sync", hide_possible_values = true)]
     durability: DurabilityArg,
     /// Write aging.json and aging.svg to this directory, and update them during the run.
@@ -94,17 +101,20 @@ impl Args {
     }
 
     fn memory_bytes(&self) -> Option<u64> {
-        (self.memory_mib > 0).then_some(u64::from(self.memory_mib) << 20)
+        match self.memory_mib {
+            0 => None,
+            mib => Some(u64::from(mib) << 20),
+        }
     }
 
     fn describe(&self) -> String {
         let memory = match self.memory_mib {
-            0 => "no limit on memory".to_owned(),
+            0 => "no memory limit".to_owned(),
             mib => format!("{mib} MiB per node"),
         };
         format!(
-            "{NODES} nodes for each workload, {memory}; {} operations/s on {} rows beside {} MB, \
-             for {:.1} minutes",
+            "{NODES} nodes per workload, {memory}; {} operations/s on {} rows plus {} MB of static \
+             data, for {:.1} minutes",
             grouped(self.rate as u64),
             grouped(self.rows),
             self.other_mb,
@@ -119,11 +129,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             "--durability memory keeps no state on disk; choose os or sync",
         ));
     }
-    let controller = args
-        .memory_bytes()
-        .map(|_| Controller::find(Resource::Memory))
-        .transpose()?;
-    controller.iter().for_each(Controller::remove_orphans);
+
+    let mut controller = None;
+    if args.memory_bytes().is_some() {
+        controller
+            .insert(Controller::find(Resource::Memory)?)
+            .remove_orphans();
+    }
 
     let mut run = Run {
         args,
@@ -135,6 +147,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if !args.json {
         say(format_args!("{}\n{}\n", run.machine, args.describe()));
     }
+
     if !run.start(controller.as_ref())? || !run.await_fill()? {
         return Ok(ExitCode::from(EXIT_FAILED));
     }
@@ -151,16 +164,16 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Starts the clusters. Like the following steps, it returns false if the user interrupts it.
+    /// Starts the clusters. Like `await_fill` and `watch`, returns `false` if interrupted.
     fn start(&mut self, controller: Option<&Controller>) -> Result<bool, Failure> {
         let args = self.args;
-        // A node starts outside its cgroup, and so cannot find this limit by itself.
+        // A node starts outside its cgroup, so it can't detect the limit itself.
         let group = GroupArgs::new(ModeArg::Hovercraft, NODES, args.durability)
             .with_memory(args.memory_bytes());
-        let other_rows = u64::from(args.other_mb) * 1_000_000 / OTHER_VALUE_LEN as u64;
+        let static_rows = u64::from(args.other_mb) * 1_000_000 / STATIC_VALUE_LEN as u64;
         let shape = Shape {
             rows: args.rows,
-            other_rows,
+            static_rows,
             rate: args.rate,
         };
 
@@ -170,16 +183,12 @@ impl Run<'_> {
             &args.workloads
         };
         for workload in workloads {
-            match Subject::start(
-                *workload,
-                shape,
-                group,
-                controller.zip(args.memory_bytes()),
-                &self.events,
-            )? {
-                Some(subject) => self.subjects.push(subject),
-                None => return Ok(false),
-            }
+            let limit = controller.zip(args.memory_bytes());
+            let Some(subject) = Subject::start(*workload, shape, group, limit, &self.events)?
+            else {
+                return Ok(false);
+            };
+            self.subjects.push(subject);
         }
         Ok(true)
     }
@@ -192,8 +201,7 @@ impl Run<'_> {
                 .map(Subject::filled)
                 .fold(1.0, f64::min);
             self.bar.set_share(filled);
-            // A node that has fallen behind during the fill would make the first minute look
-            // expensive.
+            // A node that's still catching up from the fill would inflate the first minute's cost.
             if filled >= 1.0 && self.subjects.iter().all(Subject::is_settled) {
                 return Ok(true);
             }
@@ -203,7 +211,7 @@ impl Run<'_> {
         }
     }
 
-    /// Measures until the time is over. The first and the last period have no chores.
+    /// Measures until the time is up. The first and last periods are free of chores.
     fn age(&mut self) -> Result<(), Failure> {
         let duration = self.args.minutes;
         let period = self.args.period();
@@ -219,9 +227,9 @@ impl Run<'_> {
             self.bar.set_share(elapsed.div_duration_f64(duration));
             if elapsed >= sample_at || elapsed >= duration {
                 sample_at += sample_every;
-                self.subjects
-                    .iter_mut()
-                    .for_each(|subject| subject.sample(elapsed));
+                for subject in &mut self.subjects {
+                    subject.sample(elapsed);
+                }
                 if elapsed >= duration {
                     return Ok(());
                 }
@@ -229,10 +237,8 @@ impl Run<'_> {
                     self.save(&[])?;
                 }
                 if elapsed + 2 * period <= duration {
-                    self.start_chores(
-                        &mut chores_started,
-                        elapsed.div_duration_f64(period) as usize,
-                    )?;
+                    let due = elapsed.div_duration_f64(period) as usize;
+                    self.start_chores(&mut chores_started, due)?;
                 }
             }
             if !self.watch()? {
@@ -241,15 +247,13 @@ impl Run<'_> {
         }
     }
 
-    /// Starts the next chore in one of the clusters that have had fewer than `due`. Clusters take
-    /// turns, so that they disturb each other less.
+    /// Starts the next chore in one cluster that has had fewer than `due`. Clusters take turns so
+    /// that they interfere less with each other.
     fn start_chores(&mut self, started: &mut [usize], due: usize) -> Result<(), Failure> {
-        for (subject, count) in self
-            .subjects
-            .iter_mut()
-            .zip(started)
-            .filter(|(_, count)| **count < due)
-        {
+        for (subject, count) in self.subjects.iter_mut().zip(started) {
+            if *count >= due {
+                continue;
+            }
             let node = (*count + *count / CHORES.len()) as u16 % NODES + 1;
             if subject.start_chore(CHORES[*count % CHORES.len()], node)? {
                 *count += 1;
@@ -259,9 +263,11 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Watches the clusters for a moment.
+    /// Checks on the clusters, then waits for [`WATCH_EVERY`].
     fn watch(&mut self) -> Result<bool, Failure> {
-        self.subjects.iter_mut().try_for_each(Subject::watch)?;
+        for subject in &mut self.subjects {
+            subject.watch()?;
+        }
         Ok(self.events.wait(WATCH_EVERY) != Some(Event::Stop))
     }
 
@@ -290,25 +296,23 @@ impl Run<'_> {
             say(self.document(&checks));
         } else {
             say(TABLE_HEAD);
-            self.subjects
-                .iter()
-                .for_each(|subject| say(subject.history().row(period)));
-            for warning in self
-                .subjects
-                .iter()
-                .filter_map(|subject| subject.history().warning())
-            {
-                say(format_args!("WARNING {warning}"));
+            for subject in &self.subjects {
+                say(subject.history().row(period));
             }
-            failed
-                .iter()
-                .for_each(|check| say(format_args!("FAILED  {}", check.says)));
+            for subject in &self.subjects {
+                if let Some(warning) = subject.history().warning() {
+                    say(format_args!("WARNING {warning}"));
+                }
+            }
+            for check in &failed {
+                say(format_args!("FAILED  {}", check.says));
+            }
         }
-        Ok(if failed.is_empty() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(EXIT_FAILED)
-        })
+
+        if !failed.is_empty() {
+            return Ok(ExitCode::from(EXIT_FAILED));
+        }
+        Ok(ExitCode::SUCCESS)
     }
 
     fn document(&self, checks: &[Check]) -> Value {
@@ -319,7 +323,7 @@ impl Run<'_> {
         )
     }
 
-    /// Writes the files of `--out`. `checks` is empty until the run has ended.
+    /// Writes the `--out` files. `checks` is empty until the run is over.
     fn save(&self, checks: &[Check]) -> Result<(), Failure> {
         let Some(directory) = &self.args.out else {
             return Ok(());
@@ -335,11 +339,10 @@ impl Run<'_> {
 }
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let minutes = text
-        .parse::<f64>()
-        .ok()
-        .filter(|minutes| (0.1..=1e6).contains(minutes));
-    Ok(Duration::from_secs_f64(
-        60.0 * minutes.ok_or("expected minutes from 0.1 to 1000000")?,
-    ))
+    match text.parse::<f64>() {
+        Ok(minutes) if (0.1..=1e6).contains(&minutes) => {
+            Ok(Duration::from_secs_f64(60.0 * minutes))
+        }
+        _ => Err("expected minutes from 0.1 to 1000000".to_owned()),
+    }
 }

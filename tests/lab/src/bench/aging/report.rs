@@ -1,4 +1,4 @@
-//! The measurements of a run: their checks, their table and their chart.
+//! Checks, tabulates and plots the measurements.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use serde::Serialize;
 use super::chore::Chore;
 use super::workload::Workload;
 
-/// Maximum CPU time per operation at the end of a run, as a multiple of that at its start.
+/// Maximum ratio of the final to the initial CPU time per operation.
 const SLOWDOWN_MAX: f64 = 1.3;
 const MIB: f64 = (1 << 20) as f64;
 
 /// One interval of one workload.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Sample {
-    /// End of the interval, in seconds since all workloads had their full size.
+    /// End of the interval, in seconds since the fill completed.
     pub(super) at_s: f64,
     /// Successful operations.
     pub(super) operations: u64,
     pub(super) failed: u64,
-    /// Mean CPU time of a node.
+    /// CPU time, averaged over the nodes.
     pub(super) cpu_us: f64,
     pub(super) p99_ms: f64,
     /// Peak anonymous memory of any node.
@@ -31,7 +31,7 @@ pub(super) struct Sample {
     pub(super) disk_bytes: u64,
 }
 
-/// Everything that was measured for one workload.
+/// All measurements of one workload.
 #[derive(Debug, Serialize)]
 pub(super) struct History {
     workload: Workload,
@@ -73,7 +73,7 @@ impl History {
         self.samples.get(1..).unwrap_or_default()
     }
 
-    /// Returns the CPU time per operation in the first and in the last `period` of the run, in µs.
+    /// Returns the CPU time per operation in the first and last `period`, in µs.
     fn cpu_at_ends(&self, period: Duration) -> [f64; 2] {
         let samples = self.steady();
         let end = samples.last().map_or(0.0, |last| last.at_s);
@@ -86,11 +86,10 @@ impl History {
         self.samples.iter().map(bytes).max().unwrap_or(0) as f64 / MIB
     }
 
-    /// Checks that no operation has failed, and that the last `period` was about as cheap as the
-    /// first.
+    /// Checks that no operation failed, and that the last `period` was about as cheap as the first.
     pub(super) fn checks(&self, period: Duration) -> [Check; 2] {
-        // The fill of the other clusters saturates the machine on purpose, so earlier failures only
-        // cause a warning.
+        // Failures during the fill only cause a warning, because the other clusters' fills saturate
+        // the machine on purpose.
         let failed: u64 = self.steady().iter().map(|sample| sample.failed).sum();
         let [first, last] = self.cpu_at_ends(period);
         let slowdown = last / first;
@@ -107,16 +106,15 @@ impl History {
                 name: "cpu",
                 passed: slowdown <= SLOWDOWN_MAX,
                 says: format!(
-                    "{}: the CPU time per operation has changed by a factor of {slowdown:.2}, and \
-                     may by {SLOWDOWN_MAX}",
+                    "{}: the CPU time per operation changed by a factor of {slowdown:.2} (limit: \
+                     {SLOWDOWN_MAX})",
                     self.workload
                 ),
             },
         ]
     }
 
-    /// Returns a warning if operations failed before the measurement, which the checks do not
-    /// cover.
+    /// Warns about operations that failed during the fill, which the checks ignore.
     pub(super) fn warning(&self) -> Option<String> {
         let failed = self.samples.first()?.failed;
         if failed == 0 {
@@ -129,7 +127,7 @@ impl History {
         ))
     }
 
-    /// Formats a row of [`TABLE_HEAD`].
+    /// Formats a row to go under [`TABLE_HEAD`].
     pub(super) fn row(&self, period: Duration) -> String {
         let [first, last] = self.cpu_at_ends(period);
         let p99 = median(&Vec::from_iter(
@@ -156,7 +154,7 @@ fn cpu_per_operation(samples: &[Sample]) -> f64 {
     cpu_us / samples.iter().map(|sample| sample.operations).sum::<u64>() as f64
 }
 
-/// Plots CPU time, latency, memory and disk usage over time, with one line for each workload.
+/// Plots CPU time, latency, memory and disk usage over time, with one line per workload.
 pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
     let panel = |title, y, value: fn(&Sample) -> f64| {
         let line = |history: &&History| {
@@ -178,6 +176,7 @@ pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
             &Vec::from_iter(histories.iter().map(line)),
         )
     };
+
     Ok(chart::grid(&[
         panel("CPU time of a node per operation", "µs", |sample| {
             cpu_per_operation(&[*sample])
@@ -196,7 +195,7 @@ pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
 mod tests {
     use super::*;
 
-    /// Returns the failed checks of ten minutes in which the CPU time grows by `slowdown`.
+    /// Returns the checks that fail if CPU time grows by `slowdown` during a ten-minute run.
     fn failed_checks(slowdown: f64, failed: u64) -> Vec<&'static str> {
         let mut history = History::new(Workload::Queue);
         for step in 0..=60 {

@@ -1,4 +1,4 @@
-//! [`Subject`]: one cluster that ages under one workload.
+//! A cluster that ages under one workload.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,27 +22,26 @@ use super::load::Load;
 use super::report::{History, Sample};
 use super::workload::{Shape, Workload};
 
-/// Timeout of an operation. It is longer than any recovery of a cluster.
+/// Longer than any recovery of the cluster.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cluster with its load, and what was measured so far.
 pub(super) struct Subject {
-    // Fields are dropped in this order: a cgroup can be removed only after its process has ended.
+    // Drop order matters: a cgroup can only be removed after its process has exited.
     load: Load,
     backup: Option<Process>,
     cluster: LocalCluster,
     cgroups: BTreeMap<u16, Cgroup>,
     config_file: PathBuf,
-    /// The CPU time of each node's process at the last sample.
+    /// Each node's CPU time at the last sample.
     cpu_times: BTreeMap<u16, Duration>,
-    /// The highest anonymous memory of a node since the last sample, in bytes.
+    /// Peak anonymous memory of any node since the last sample, in bytes.
     memory_peak: u64,
     history: History,
 }
 
 impl Subject {
-    /// Starts a cluster and its load. `limit` is the memory of each node. Returns `None` if the
-    /// user interrupts the start.
+    /// Starts a cluster and its load, limiting each node to `limit` bytes of memory. Returns `None`
+    /// if interrupted.
     pub(super) fn start(
         workload: Workload,
         shape: Shape,
@@ -92,7 +91,7 @@ impl Subject {
         }))
     }
 
-    /// The share of the initial data that is written, from 0 to 1.
+    /// Progress of the fill, from 0 to 1.
     pub(super) fn filled(&self) -> f64 {
         self.load.filled()
     }
@@ -101,16 +100,15 @@ impl Subject {
         &self.history
     }
 
-    /// Notes the nodes' memory, and fails if a node, the load or a backup has failed.
+    /// Records the nodes' memory usage. Fails if a node, the load or a backup has failed.
     pub(super) fn watch(&mut self) -> Result<(), Failure> {
         let workload = self.history.workload();
         self.cluster
-            .expect_all_alive(&format!("under the workload {workload}"))?;
+            .expect_all_alive(&format!("under the {workload} workload"))?;
         self.load.check()?;
         for node in self.cluster.nodes.values() {
-            self.memory_peak = self
-                .memory_peak
-                .max(process::anonymous_memory(node.pid()).unwrap_or(0));
+            let memory = process::anonymous_memory(node.pid()).unwrap_or(0);
+            self.memory_peak = self.memory_peak.max(memory);
         }
 
         let Some(status) = self.backup.as_mut().and_then(Process::status) else {
@@ -119,7 +117,7 @@ impl Subject {
         self.backup = None;
         if !status.success() {
             return Err(Failure::new(format!(
-                "the backup of the workload {workload} failed with {status}"
+                "the backup of the {workload} workload failed with {status}"
             )));
         }
         self.history.count(Chore::Backup);
@@ -127,7 +125,7 @@ impl Subject {
             .map_err(|error| Failure::new(format!("cannot remove a backup: {error}")))
     }
 
-    /// Starts a chore, unless an earlier one is unfinished. Returns whether it has started.
+    /// Starts a chore, or returns `false` if the previous one hasn't finished.
     pub(super) fn start_chore(&mut self, chore: Chore, node: u16) -> Result<bool, Failure> {
         if !self.is_settled() {
             return Ok(false);
@@ -139,11 +137,11 @@ impl Subject {
         Ok(true)
     }
 
-    /// Whether no backup runs, and all nodes are ready.
+    /// Whether all nodes are ready and no backup is running.
     pub(super) fn is_settled(&self) -> bool {
         let reports = self.cluster.reports();
         let are_ready = reports.len() == self.cluster.nodes.len()
-            && reports.iter().all(|it| it.unready().is_none());
+            && reports.iter().all(|report| report.unready().is_none());
         are_ready && self.backup.is_none()
     }
 
@@ -154,9 +152,9 @@ impl Subject {
             .arg(self.backup_directory())
             .arg("--config")
             .arg(&self.config_file);
-        let backup = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
-        self.backup =
-            Some(backup.map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?);
+        let backup = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))
+            .map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?;
+        self.backup = Some(backup);
         Ok(())
     }
 
@@ -165,7 +163,9 @@ impl Subject {
     }
 
     fn restart(&mut self, id: u16, chore: Chore) -> Result<(), Failure> {
-        self.cluster.nodes.entry(id).and_modify(Process::kill);
+        if let Some(node) = self.cluster.nodes.get_mut(&id) {
+            node.kill();
+        }
         self.cpu_times.remove(&id);
         if let Chore::Replace = chore {
             let directory = self
@@ -180,26 +180,24 @@ impl Subject {
 
         self.cluster.start_missing()?;
         self.history.count(chore);
-        self.cgroups
-            .get(&id)
-            .map_or(Ok(()), |cgroup| cgroup.add(self.cluster.nodes[&id].pid()))
+        if let Some(cgroup) = self.cgroups.get(&id) {
+            cgroup.add(self.cluster.nodes[&id].pid())?;
+        }
+        Ok(())
     }
 
-    /// Ends an interval that has lasted until `elapsed`.
+    /// Records a sample for the interval that ends at `elapsed`.
     pub(super) fn sample(&mut self, elapsed: Duration) {
         let mut cpu_time = Duration::ZERO;
         let mut disk = 0;
         for (id, node) in &self.cluster.nodes {
             if let Ok(total) = process::processor_time(node.pid()) {
-                cpu_time +=
-                    total.saturating_sub(self.cpu_times.insert(*id, total).unwrap_or_default());
+                let previous = self.cpu_times.insert(*id, total).unwrap_or_default();
+                cpu_time += total.saturating_sub(previous);
             }
-            disk = disk.max(
-                self.cluster
-                    .config
-                    .node_dir(NodeId(*id))
-                    .map_or(0, |directory| disk_taken(&directory)),
-            );
+            if let Ok(directory) = self.cluster.config.node_dir(NodeId(*id)) {
+                disk = disk.max(disk_taken(&directory));
+            }
         }
 
         let tally = self.load.take_tally();

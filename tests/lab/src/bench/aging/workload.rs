@@ -1,4 +1,4 @@
-//! The five workloads: which requests they send, and which replies they accept.
+//! The workloads' requests, and the replies that they expect.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,36 +14,35 @@ use serde::Serialize;
 
 use super::jobs::JobRequest;
 
-/// Size of a row's value in bytes.
 const VALUE_LEN: usize = 200;
-/// Size of a value of the data that lies beside a workload.
-pub(super) const OTHER_VALUE_LEN: usize = 16_000;
-/// Every so many operations, `history` reads its oldest rows.
+/// Size of each value in the static data.
+pub(super) const STATIC_VALUE_LEN: usize = 16_000;
+/// `history` reads its oldest rows once per this many operations.
 const HISTORY_READ_EVERY: u64 = 21;
 
-/// A pattern of requests whose data keeps its size while its rows are replaced.
+/// A request pattern that keeps replacing rows while the data size stays constant.
 #[derive(ValueEnum, Serialize, Clone, Copy, PartialEq, Eq, Debug)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Workload {
-    /// A typed service: jobs are appended to a table, and the first one is taken
+    /// A typed service that appends jobs to a table and pops the first one
     Queue,
-    /// Reads and writes of values with a TTL, of which some are renewed and others expire
+    /// Reads and writes of values with a TTL; some are renewed and others expire
     Cache,
     /// Rows are appended, and the oldest are read and deleted
     History,
     /// Overwrites of uniformly chosen keys
     Uniform,
-    /// Overwrites, with watchers that arrive and die without a goodbye
+    /// Overwrites, with watchers that come and go without closing their sessions
     Watchers,
 }
 
 impl Workload {
-    /// The name of the service, as `--app` takes it.
+    /// The service's name for `--app`.
     pub(super) fn service(self) -> &'static str {
         if self == Self::Queue { "jobs" } else { "kv" }
     }
 
-    /// Whether a successful request of this workload can have this reply.
+    /// Whether `reply` is valid for a successful request of this workload.
     pub(super) fn accepts(self, reply: &Bytes) -> bool {
         if self == Self::Queue {
             return matches!(decode::<Option<u64>>(reply), Ok(Some(_)));
@@ -59,31 +58,27 @@ impl Workload {
 
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(
-            self.to_possible_value()
-                .expect("no workload is hidden")
-                .get_name(),
-        )
+        let value = self.to_possible_value().expect("no workload is hidden");
+        f.pad(value.get_name())
     }
 }
 
-/// The size of a workload, and its speed.
+/// A workload's size and rate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) rows: u64,
-    /// Number of large values that are written once, and then left alone.
-    pub(super) other_rows: u64,
+    /// Number of large values in the static data.
+    pub(super) static_rows: u64,
     /// Operations per second.
     pub(super) rate: f64,
 }
 
-/// Generates the requests of a workload.
 pub(super) struct Requests {
     workload: Workload,
     shape: Shape,
     rng: SmallRng,
     sent: u64,
-    /// The rows of `history` are `oldest..next`.
+    /// `history` currently holds the rows `oldest..next`.
     oldest: u64,
     next: u64,
 }
@@ -102,54 +97,54 @@ impl Requests {
 
     /// Number of writes that bring the workload to its full size.
     pub(super) fn fill_len(&self) -> u64 {
-        self.shape.other_rows + self.shape.rows
+        self.shape.static_rows + self.shape.rows
     }
 
-    /// Returns the write with this number among those of [`Self::fill_len`].
+    /// Returns write `number` of the fill, which starts with the static data.
     pub(super) fn fill(&mut self, number: u64) -> Bytes {
-        match (number.checked_sub(self.shape.other_rows), self.workload) {
-            (None, Workload::Queue) => encode(&JobRequest::Store("x".repeat(OTHER_VALUE_LEN))),
-            (None, _) => Request::Set {
+        let Some(row) = number.checked_sub(self.shape.static_rows) else {
+            if self.workload == Workload::Queue {
+                return encode(&JobRequest::Store("x".repeat(STATIC_VALUE_LEN)));
+            }
+            let set = Request::Set {
                 key: key("other", number),
-                value: value(OTHER_VALUE_LEN),
-            }
-            .encode(),
-            (Some(row), Workload::Cache) => {
-                // In the steady state, the ages of the values are exponential, and some have
-                // expired.
-                let age = -self.rng.random::<f64>().ln();
-                let ttl = self.ttl().mul_f64((1.0 - age).max(0.0)) + Duration::from_millis(1);
-                Request::SetFor {
-                    key: key("row", row),
-                    value: value(VALUE_LEN),
-                    ttl,
-                }
-                .encode()
-            }
-            (Some(row), _) => self.write(row),
+                value: value(STATIC_VALUE_LEN),
+            };
+            return set.encode();
+        };
+        if self.workload != Workload::Cache {
+            return self.write(row);
         }
+
+        // Start in the steady state, where ages are exponentially distributed and some values have
+        // expired.
+        let age = -self.rng.random::<f64>().ln();
+        let ttl = self.ttl().mul_f64((1.0 - age).max(0.0)) + Duration::from_millis(1);
+        let set = Request::SetFor {
+            key: key("row", row),
+            value: value(VALUE_LEN),
+            ttl,
+        };
+        set.encode()
     }
 
-    /// Returns the next request of the steady state.
+    /// Returns the next steady-state request.
     pub(super) fn next(&mut self) -> (Class, Bytes) {
         self.sent += 1;
         let is_even = self.sent.is_multiple_of(2);
         let row = self.rng.random_range(0..self.shape.rows);
         match self.workload {
             Workload::Queue if is_even => (Class::Write, encode(&JobRequest::Pop)),
-            Workload::Cache if is_even => (
-                Class::Read,
-                Request::Get {
-                    key: key("row", row),
-                }
-                .encode(),
-            ),
-            Workload::History => self.next_of_history(),
+            Workload::Cache if is_even => {
+                let key = key("row", row);
+                (Class::Read, Request::Get { key }.encode())
+            }
+            Workload::History => self.next_history_request(),
             _ => (Class::Write, self.write(row)),
         }
     }
 
-    fn next_of_history(&mut self) -> (Class, Bytes) {
+    fn next_history_request(&mut self) -> (Class, Bytes) {
         if self.sent.is_multiple_of(HISTORY_READ_EVERY) {
             let scan = Request::Scan {
                 start: Bytes::from("row/"),
@@ -158,14 +153,9 @@ impl Requests {
             };
             (Class::Read, scan.encode())
         } else if self.next - self.oldest > self.shape.rows {
+            let key = key("row", self.oldest);
             self.oldest += 1;
-            (
-                Class::Write,
-                Request::Del {
-                    key: key("row", self.oldest - 1),
-                }
-                .encode(),
-            )
+            (Class::Write, Request::Del { key }.encode())
         } else {
             self.next += 1;
             (Class::Write, self.write(self.next - 1))
@@ -190,8 +180,8 @@ impl Requests {
         }
     }
 
-    /// The mean time between two writes of a key. Then 63 % of the values are renewed, and the rest
-    /// expire.
+    /// The mean interval between writes to a key, so that 63 % of the values are renewed and the
+    /// rest expire.
     fn ttl(&self) -> Duration {
         Duration::from_secs_f64(self.shape.rows as f64 / (self.shape.rate / 2.0))
     }

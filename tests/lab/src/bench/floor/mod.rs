@@ -1,4 +1,4 @@
-//! `cargo lab bench floor`: cost of the machine and the datapath without any protocol.
+//! `cargo lab bench floor`: the cost of the machine and datapath without any protocol.
 
 mod stations;
 
@@ -17,16 +17,14 @@ use serde_json::json;
 
 use self::stations::{Floor, FloorError, Setting};
 
-/// Default numbers of receivers.
 const RECEIVERS: [u16; 3] = [1, 3, 7];
-/// Datagrams in flight to the receivers: a fraction of the capacity of a socket buffer.
+/// Datagrams in flight. Only a fraction of what a socket buffer holds.
 const WINDOW: usize = 1024;
 
-/// Measure the floor: what an echo, a datagram to several receivers, and a forwarder cost on this
-/// machine.
+/// Measure the floor: the cost of an echo, a fan-out and a forwarder on this machine.
 ///
-/// No protocol and no service take part; the system calls are batched as in a node. Processor times
-/// are per datagram sent.
+/// No protocol or service is involved, but system calls are batched as in a node. CPU times are per
+/// datagram sent.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  hovercraft bench floor\n  hovercraft bench floor --pin 0 \
@@ -34,13 +32,24 @@ const WINDOW: usize = 1024;
 )]
 pub(crate) struct Args {
     /// Size of every datagram in bytes, 8 to 1472.
-    #[arg(long, value_name = "BYTES", default_value_t = 32, value_parser = clap::value_parser!(u64).range(8..=1472))]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 32,
+        value_parser = clap::value_parser!(u64).range(8..=1472)
+    )]
     size: u64,
     /// Duration of each measurement, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "1")]
     duration: Duration,
-    /// Numbers of receivers, separated by commas; each 1 to 9.
-    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = RECEIVERS, value_parser = clap::value_parser!(u16).range(1..=9))]
+    /// Comma-separated numbers of receivers, each 1 to 9.
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = RECEIVERS,
+        value_parser = clap::value_parser!(u16).range(1..=9)
+    )]
     receivers: Vec<u16>,
     #[command(flatten)]
     placement: PlacementArgs,
@@ -57,6 +66,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         args.duration,
         &args.receivers,
     )?;
+
     if args.json {
         say(document(
             &machine,
@@ -70,7 +80,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs all measurements, one after the other.
 pub(crate) fn measure_all(
     placement: &PlacementArgs,
     size: usize,
@@ -86,32 +95,42 @@ pub(crate) fn measure_all(
         spin: placement.spin(),
         runs: false,
     };
+
     let bar = progress::bar("floor");
     let steps = 3 + 3 * receivers.len() as u64;
     bar.set_length(steps);
+
     let mut floors = Vec::new();
     let mut keep = |floor: Result<Floor, FloorError>| {
-        floors.push(
-            floor.map_err(|error| Failure::new(format!("cannot measure the floor: {error}")))?,
-        );
+        let floor =
+            floor.map_err(|error| Failure::new(format!("cannot measure the floor: {error}")))?;
+        floors.push(floor);
         bar.inc();
         Ok::<(), Failure>(())
     };
+
     keep(stations::echo(&setting(1)))?;
     keep(stations::echo(&setting(64)))?;
     for &count in receivers {
         for fan_out in [FanOut::Auto, FanOut::Unicast] {
             let (config, _ports, note) = local::new_config(usize::from(count), None)?;
             if fan_out == FanOut::Auto && note.is_some() {
-                // Multicast does not work here; starting a cluster prints that note.
+                // Multicast doesn't work here. Starting a cluster prints the note, so we needn't.
                 continue;
             }
-            let (group, own) = group_of(&ClusterConfig { fan_out, ..config });
+
+            let (group, addresses) = group_of(&ClusterConfig { fan_out, ..config });
             let name = match fan_out {
                 FanOut::Auto => format!("multicast to {count}"),
                 FanOut::Unicast => format!("unicast to {count}"),
             };
-            keep(stations::one_way(&setting(WINDOW), &name, &group, &own, 1))?;
+            keep(stations::one_way(
+                &setting(WINDOW),
+                &name,
+                &group,
+                &addresses,
+                1,
+            ))?;
             if fan_out == FanOut::Auto {
                 let setting = Setting {
                     runs: true,
@@ -121,29 +140,28 @@ pub(crate) fn measure_all(
                     &setting,
                     &format!("{name} in runs"),
                     &group,
-                    &own,
+                    &addresses,
                     1,
                 ))?;
             }
         }
     }
     keep(stations::forwarder(&setting(WINDOW)))?;
+
     bar.clear();
     Ok(floors)
 }
 
-/// Returns the multicast or unicast group to which clients send requests, and the address of each
-/// node in that group.
+/// Returns the group that clients send requests to, and each node's address in it.
 fn group_of(config: &ClusterConfig) -> (Group, Vec<r2p2::Address>) {
-    let own = config
+    let addresses = config
         .nodes
         .iter()
         .filter_map(|node| node.group_requests)
         .collect();
-    (config.client_options().group, own)
+    (config.client_options().group, addresses)
 }
 
-/// Table of the results.
 pub(crate) fn table(floors: &[Floor]) -> Table {
     let mut table = Table::new(&[
         "floor",

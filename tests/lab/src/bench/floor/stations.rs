@@ -1,10 +1,8 @@
-//! Baseline costs of this machine and its datapath without replication: an echo, one datagram to
-//! many receivers, and a forwarder. Results of a replicated system are given as multiples of these,
-//! measured in the same run.
+//! Measures an echo, a fan-out and a forwarder, the baselines that the cost of replication is
+//! compared with.
 //!
-//! Every station is a thread with the same datapath as a node or a client. The sender keeps at most
-//! a window of datagrams in flight, so that socket buffers do not overflow. Processor time is that
-//! of the station's own thread.
+//! Each station is a thread that uses the same datapath as a node or client, and reports its own
+//! CPU time. The sender limits the datagrams in flight so that socket buffers don't overflow.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -21,94 +19,81 @@ use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Clock, Provider, Setup, SetupError, SocketOptions};
 use serde::Serialize;
 
-/// Time under load before measuring starts.
 const WARM_UP: Duration = Duration::from_millis(200);
-/// Time that an idle benchmark thread waits before it checks again whether the run is over.
-const PACE: Duration = Duration::from_millis(20);
-/// Time that a sender waits for its receivers to catch up. It is short compared with the time
-/// needed to deliver a full window of datagrams.
+/// How often an idle station checks whether the run is over.
+const IDLE_POLL: Duration = Duration::from_millis(20);
+/// How long a sender waits for its receivers. Much shorter than delivering a full window.
 const CATCH_UP: Duration = Duration::from_micros(200);
-/// Maximum number of datagrams per receive or send call.
+/// Datagrams per receive or send call.
 const BATCH: usize = 64;
-/// Datagrams without an echo for this long count as lost, and the window is refilled.
+/// After this long without progress, the datagrams in flight count as lost.
 const LOST_AFTER: Duration = Duration::from_millis(100);
-/// Maximum number of times that the measured time is extended because no datagram was counted.
+/// Limits how often [`RunState::measure`] extends a measurement.
 const EXTENSIONS_MAX: usize = 100;
 
-/// Parameters of a measurement.
+/// Parameters of one measurement.
 #[derive(Clone, Debug)]
 pub(crate) struct Setting {
-    /// Size of each datagram in bytes.
+    /// Datagram size in bytes.
     pub(crate) size: usize,
     /// Maximum number of datagrams in flight.
     pub(crate) window: usize,
-    /// Measured time.
     pub(crate) duration: Duration,
-    /// Cores for servers, receivers and forwarders; empty: any core.
+    /// Cores for servers, receivers and forwarders, or empty for any.
     pub(crate) nodes: Vec<usize>,
-    /// Cores for the sender; empty: any core.
+    /// Cores for the sender, or empty for any.
     pub(crate) load: Vec<usize>,
-    /// Time that an idle benchmark thread spins before it blocks.
+    /// How long an idle station spins before blocking.
     pub(crate) spin: Duration,
     /// Whether consecutive datagrams pass through the kernel as one buffer (`UDP_SEGMENT`,
     /// `UDP_GRO`).
     pub(crate) runs: bool,
 }
 
-/// Result of a measurement. Each processor time is in µs per datagram that the thread has handled.
+/// The result of a measurement. CPU times are in µs per datagram handled.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Floor {
-    /// Name of the measurement, with its parameters.
     pub(crate) name: String,
-    /// Echoes received per second or, in a measurement without echoes, datagrams sent per second.
+    /// Echoes received per second, or datagrams sent if there are no echoes.
     pub(crate) rate: f64,
-    /// Processor time of the sender or client.
     pub(crate) sender_us: f64,
-    /// Mean processor time of a receiver, server or forwarder.
+    /// Averaged over the receivers, servers or forwarders.
     pub(crate) receiver_us: f64,
-    /// Median round-trip time in µs; echo only.
+    /// Round-trip times, for the echo only.
     pub(crate) p50_us: Option<f64>,
-    /// 99th percentile of the round-trip time in µs; echo only.
     pub(crate) p99_us: Option<f64>,
-    /// Datagrams that were sent but did not arrive.
     pub(crate) lost: u64,
 }
 
-/// Reason why a measurement failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FloorError {
-    /// A receiver could not join the group.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The sender's socket could not be set up.
     #[error(transparent)]
     Sender(#[from] SenderError),
-    /// The datapath could not be set up.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// A system call failed.
     #[error("a station failed: {0}")]
     System(#[from] io::Error),
 }
 
-/// Measures a client that keeps a window of datagrams in flight and a server that echoes them.
-///
-/// # Errors
-/// See [`FloorError`].
+/// Measures a client that keeps a window of datagrams in flight to an echo server.
 pub(crate) fn echo(setting: &Setting) -> Result<Floor, FloorError> {
     let state = RunState::default();
     let server = Station::new(bind()?, setting)?;
     let to = server.address();
     let client = Station::new(bind()?, setting)?;
+
     std::thread::scope(|scope| {
         let server = scope.spawn(|| server.run(&setting.nodes, &state, |_, from| Some(from)));
         let client = scope.spawn(|| client.ping(setting, to, &state));
         let took = state.measure(setting.duration);
-        let (asked, latencies) = join(client)?;
+        let (sent, latencies) = join(client)?;
         let served = join(server)?;
+
         let name = format!("echo, {} B, window {}", setting.size, setting.window);
         let summary = latencies.summary();
-        let floor = asked.floor(name, took, served.per_datagram());
+        let floor = sent.floor(name, took, served.per_datagram());
         Ok(Floor {
             p50_us: Some(summary.p50_us),
             p99_us: Some(summary.p99_us),
@@ -117,11 +102,8 @@ pub(crate) fn echo(setting: &Setting) -> Result<Floor, FloorError> {
     })
 }
 
-/// Measures one sender and all receivers of a group. For a unicast group, the sender transmits one
-/// copy per receiver.
-///
-/// # Errors
-/// See [`FloorError`].
+/// Measures one sender and all receivers of a group. A unicast group costs the sender one copy per
+/// receiver.
 pub(crate) fn one_way(
     setting: &Setting,
     name: &str,
@@ -132,9 +114,10 @@ pub(crate) fn one_way(
     let state = RunState::new(receivers.len());
     let stations: Vec<Station> = receivers
         .iter()
-        .map(|own| Ok(Station::new(group.join(*own)?, setting)?))
+        .map(|address| Ok(Station::new(group.join(*address)?, setting)?))
         .collect::<Result<_, FloorError>>()?;
     let sender = Station::new(group.sender_socket(ttl)?, setting)?;
+
     std::thread::scope(|scope| {
         let state = &state;
         let nodes = &setting.nodes;
@@ -147,22 +130,21 @@ pub(crate) fn one_way(
             })
             .collect();
         let sender = scope.spawn(|| sender.flood(setting, group.receivers(), state));
+
         let took = state.measure(setting.duration);
         let sent = join(sender)?;
-        let all = receivers
+        let tallies = receivers
             .into_iter()
             .map(join)
             .collect::<Result<Vec<_>, _>>()?;
+
         let receiver_us =
-            all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64;
+            tallies.iter().map(Tally::per_datagram).sum::<f64>() / tallies.len().max(1) as f64;
         Ok(sent.floor(format!("{name}, {} B", setting.size), took, receiver_us))
     })
 }
 
 /// Measures a thread that forwards every datagram from a sender to a sink.
-///
-/// # Errors
-/// See [`FloorError`].
 pub(crate) fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
     let state = RunState::new(1);
     let forwarder = Station::new(bind()?, setting)?;
@@ -170,12 +152,14 @@ pub(crate) fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
     let through = forwarder.address();
     let to = sink.address();
     let sender = Station::new(bind()?, setting)?;
+
     std::thread::scope(|scope| {
         let state = &state;
         let nodes = &setting.nodes;
         let forwarder = scope.spawn(move || forwarder.run(nodes, state, move |_, _| Some(to)));
         let sink = scope.spawn(move || sink.run(nodes, state, |state, _| state.arrived(0)));
         let sender = scope.spawn(|| sender.flood(setting, &[through], state));
+
         let took = state.measure(setting.duration);
         let sent = join(sender)?;
         let forwarded = join(forwarder)?;
@@ -192,20 +176,20 @@ fn bind() -> io::Result<UdpSocket> {
     UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// Waits for a thread, and passes its panic on.
+/// Joins a thread and propagates its panic.
 fn join<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Phase of the run and progress of the receivers, shared by all threads of a measurement.
+/// Shared by all threads of a measurement.
 #[derive(Debug, Default)]
 struct RunState {
     phase: AtomicU8,
-    /// Datagrams that the sender counted in the measured time.
+    /// Datagrams that the sender counted after the warm-up.
     measured: AtomicU64,
-    /// Datagrams received so far, by receiver.
+    /// Datagrams received so far, per receiver.
     arrived: Vec<AtomicU64>,
 }
 
@@ -221,12 +205,15 @@ impl RunState {
         }
     }
 
-    /// Runs the warm-up and then the measured time, and returns how long the measured time was. It
-    /// is extended if no datagram was counted, which happens on a very busy machine.
+    /// Runs the warm-up and the measurement, and returns the length of the latter.
+    ///
+    /// Extends the measurement while no datagram has been counted, which can happen on a very busy
+    /// machine.
     fn measure(&self, duration: Duration) -> Duration {
-        // No message is ever sent on this channel: it serves as a timer.
+        // This channel is only used as a timer.
         let (_keep, never): (mpsc::Sender<()>, Receiver<()>) = mpsc::channel();
         _ = never.recv_timeout(WARM_UP);
+
         let clock = Clock::new();
         self.phase.store(MEASURING, Ordering::SeqCst);
         for _ in 0..EXTENSIONS_MAX {
@@ -235,6 +222,7 @@ impl RunState {
                 break;
             }
         }
+
         self.phase.store(OVER, Ordering::SeqCst);
         clock.now().since(Instant::ZERO)
     }
@@ -243,14 +231,14 @@ impl RunState {
         self.phase.load(Ordering::Relaxed)
     }
 
-    /// Counts a datagram that has arrived at `receiver`. Always returns `None`, which means that
-    /// the datagram is not forwarded.
+    /// Counts a datagram for `receiver`. Returns `None`, so that [`Station::run`] doesn't forward
+    /// it.
     fn arrived(&self, receiver: usize) -> Option<Address> {
         self.arrived[receiver].fetch_add(1, Ordering::Relaxed);
         None
     }
 
-    /// Number of datagrams that every receiver has received.
+    /// Returns the count of the slowest receiver.
     fn arrived_everywhere(&self) -> u64 {
         self.arrived
             .iter()
@@ -260,17 +248,17 @@ impl RunState {
     }
 }
 
-/// Datagrams and processor time of one benchmark thread in the measured time.
+/// One station's datagrams and CPU time after the warm-up.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     count: u64,
     time: Duration,
     lost: u64,
-    begun: bool,
+    is_measuring: bool,
 }
 
 impl Tally {
-    /// Converts the sender's tally, collected during `took`, into a result without latencies.
+    /// Converts the sender's tally into a result without latencies.
     fn floor(&self, name: String, took: Duration, receiver_us: f64) -> Floor {
         let rate = self.count as f64 / took.as_secs_f64();
         let sender_us = self.per_datagram();
@@ -285,15 +273,14 @@ impl Tally {
         }
     }
 
-    /// Starts or stops this tally when the phase of the run changes. Returns `true` once the run is
-    /// over.
+    /// Follows the phase of the run, and returns `true` once it's over.
     fn update(&mut self, state: &RunState, start: &mut Duration) -> bool {
         match state.phase() {
             WARMING => false,
             MEASURING => {
-                if !self.begun {
+                if !self.is_measuring {
                     *self = Self {
-                        begun: true,
+                        is_measuring: true,
                         ..Self::default()
                     };
                     *start = thread::own_time();
@@ -307,11 +294,10 @@ impl Tally {
         }
     }
 
-    /// Adds `count` datagrams to the sender's tally. During the measured time, also adds them to
-    /// the shared count in `state`.
+    /// Counts datagrams for the sender.
     fn add(&mut self, count: u64, state: &RunState) {
         self.count += count;
-        if self.begun {
+        if self.is_measuring {
             state.measured.fetch_add(count, Ordering::Relaxed);
         }
     }
@@ -321,7 +307,6 @@ impl Tally {
     }
 }
 
-/// A socket with its datapath and batches.
 struct Station {
     datapath: Box<dyn Datapath>,
     clock: Clock,
@@ -370,9 +355,10 @@ impl Station {
         while !tally.update(state, &mut start) {
             self.received.clear();
             if self.datapath.receive(SOCKET, BATCH, &mut self.received)? == 0 {
-                self.datapath.wait(Some(self.clock.now() + PACE))?;
+                self.datapath.wait(Some(self.clock.now() + IDLE_POLL))?;
                 continue;
             }
+
             for datagram in self.received.iter() {
                 tally.count += 1;
                 if let Some(to) = next(state, datagram.from) {
@@ -398,16 +384,19 @@ impl Station {
         let mut tally = Tally::default();
         let mut start = Duration::ZERO;
         let mut sent = 0_u64;
-        let mut progress = (0, Instant::ZERO);
+        let mut last_arrived = 0;
+        let mut last_progress = Instant::ZERO;
+
         while !tally.update(state, &mut start) {
             let arrived = state.arrived_everywhere();
             let now = self.clock.now();
-            if arrived != progress.0 {
-                progress = (arrived, now);
+            if arrived != last_arrived {
+                last_arrived = arrived;
+                last_progress = now;
             }
-            if sent - arrived.min(sent) >= setting.window as u64 {
-                if now.since(progress.1) > LOST_AFTER {
-                    // A datagram that has not arrived within `LOST_AFTER` is lost.
+
+            if sent.saturating_sub(arrived) >= setting.window as u64 {
+                if now.since(last_progress) > LOST_AFTER {
                     tally.lost += sent - arrived;
                     sent = arrived;
                     continue;
@@ -415,6 +404,7 @@ impl Station {
                 self.datapath.wait(Some(now + CATCH_UP))?;
                 continue;
             }
+
             for _ in 0..BATCH {
                 self.transmit.push_many(SOCKET, to, packet.clone());
             }
@@ -437,11 +427,12 @@ impl Station {
         let mut start = Duration::ZERO;
         let mut latencies = Latencies::default();
         let mut in_flight = 0;
-        let mut heard = self.clock.now();
+        let mut last_echo = self.clock.now();
         let size = setting.size.max(8);
+
         while !tally.update(state, &mut start) {
             let now = self.clock.now();
-            if in_flight > 0 && now.since(heard) > LOST_AFTER {
+            if in_flight > 0 && now.since(last_echo) > LOST_AFTER {
                 tally.lost += in_flight as u64;
                 in_flight = 0;
             }
@@ -452,20 +443,23 @@ impl Station {
                 in_flight += 1;
             }
             self.datapath.transmit(&mut self.transmit)?;
+
             self.received.clear();
             if self.datapath.receive(SOCKET, BATCH, &mut self.received)? == 0 {
-                self.datapath.wait(Some(now + PACE))?;
+                self.datapath.wait(Some(now + IDLE_POLL))?;
                 continue;
             }
-            heard = self.clock.now();
+
+            last_echo = self.clock.now();
             for datagram in self.received.iter() {
                 let Some(&sent) = datagram.bytes.first_chunk::<8>() else {
                     continue;
                 };
                 in_flight = in_flight.saturating_sub(1);
                 tally.add(1, state);
-                if tally.begun {
-                    latencies.record(heard.since(Instant::from_nanos(u64::from_be_bytes(sent))));
+                if tally.is_measuring {
+                    let sent = Instant::from_nanos(u64::from_be_bytes(sent));
+                    latencies.record(last_echo.since(sent));
                 }
             }
         }

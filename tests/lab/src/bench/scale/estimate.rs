@@ -1,10 +1,10 @@
-//! Estimates the rate of full-size machines from the cost of an operation on the testbed.
+//! Extrapolates from an operation's cost on the testbed to full-size machines.
 
 use hovercraft_bench::scale::cost::Cost;
 use hovercraft_bench::scale::limit::Limit;
 use serde::Serialize;
 
-/// An estimated rate of nodes that have a core for each thread.
+/// The estimated rate of nodes with a core per thread.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(super) struct Estimate {
     pub(super) link_gbit: u32,
@@ -14,7 +14,7 @@ pub(super) struct Estimate {
 }
 
 impl Estimate {
-    /// The rate at which the busiest thread fills a core, or the busiest link is full.
+    /// Finds the rate that saturates either the busiest thread or the busiest link.
     pub(super) fn new(cost: Cost, link_gbit: u32) -> Self {
         let by_thread = 1e6 / cost.thread_us;
         let by_link = f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes;

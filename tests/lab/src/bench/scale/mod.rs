@@ -1,5 +1,5 @@
-//! `cargo lab bench scale`, extended with the options [`standard`] and [`paper`]. Both run several
-//! experiments, each with a [`preset`] load.
+//! `cargo lab bench scale`, extended with [`standard`] and [`paper`], which each run several
+//! experiments with [`preset`] loads.
 
 mod estimate;
 mod paper;
@@ -14,7 +14,8 @@ use hovercraft_commands::output::Failure;
 
 use super::HelpOrder;
 
-/// The options that `--standard` and `--paper` set themselves. Their reports have one datapath.
+/// Options that conflict with `--standard` and `--paper`, which choose their own load and report a
+/// single datapath.
 const PRESET_OPTIONS: [&str; 8] = [
     "workload",
     "request_size",
@@ -29,28 +30,38 @@ const PRESET_OPTIONS: [&str; 8] = [
 #[derive(clap::Args, Debug)]
 #[group(skip)]
 #[command(
-    after_help = format!("{EXAMPLES}\n  \
-        hovercraft bench scale --standard --out scale                        four loads in one chart\n  \
-        hovercraft bench scale --paper 10,13                                 two figures of the paper"),
+    after_help = format!(
+        "{EXAMPLES}\n  \
+         hovercraft bench scale --standard --out scale                        \
+         four loads in one chart\n  \
+         hovercraft bench scale --paper 10,13                                 \
+         two figures of the paper"
+    ),
     list_after("modes", "standard"),
     list_after("standard", "paper")
 )]
 pub(super) struct Args {
     #[command(flatten)]
     common: scale::Args,
-    /// Measure four standard loads, and draw them as lines of one chart.
+    /// Measure four standard loads, and plot them in one chart.
     ///
-    /// They are: operations of 100 µs and of 10 µs with 95 % reads, replies of 6 kB, and writes of
-    /// 1 µs. Only --link limits the long replies, and only --cpu the others. Here `none` means
-    /// 100mbit and 15%, because a gain needs a limit.
+    /// The loads are 100 µs and 10 µs operations with 95 % reads, 6 kB replies, and 1 µs writes.
+    /// The large replies are limited only by --link, and the others only by --cpu. A gain needs a
+    /// limit, so `none` means 100mbit and 15% here.
     #[arg(long, conflicts_with_all = PRESET_OPTIONS)]
     standard: bool,
-    /// Repeat figures of the HovercRaft paper, 7 to 13, separated by commas [default: all].
+    /// Reproduce figures 7 to 13 of the HovercRaft paper, separated by commas [default: all].
     ///
-    /// Compares the gains with those in the paper, and estimates the rates of full-size machines.
-    /// Implies --as-in-paper. Only --link limits figure 10, and only --cpu the others. Here `none`
-    /// means 100mbit and 15%.
-    #[arg(long, value_name = "FIGURE", num_args = 0..=1, value_delimiter = ',', value_parser = clap::value_parser!(u8).range(7..=13))]
+    /// Compares the gains with the paper's, and estimates the rates of full-size machines. Implies
+    /// --as-in-paper. Figure 10 is limited only by --link, and the others only by --cpu. `none`
+    /// means 100mbit and 15% here.
+    #[arg(
+        long,
+        value_name = "FIGURE",
+        num_args = 0..=1,
+        value_delimiter = ',',
+        value_parser = clap::value_parser!(u8).range(7..=13)
+    )]
     #[arg(conflicts_with_all = PRESET_OPTIONS, conflicts_with_all = ["standard", "nodes", "modes"])]
     paper: Option<Vec<u8>>,
 }

@@ -1,4 +1,4 @@
-//! `bench scale --paper`: repeats the [published](super::published) experiments, and compares the
+//! `bench scale --paper`: reproduces the [published](super::published) experiments and compares the
 //! gains.
 
 use hovercraft_bench::chart::{self, ChartError, Labels};
@@ -17,13 +17,11 @@ use serde_json::json;
 use super::estimate::Estimate;
 use super::published::{EXPERIMENTS, Point, Published, Source};
 
-/// Largest relative difference between the measured speedup and the paper's speedup that is not
-/// flagged.
+/// Relative difference from the paper's gain above which a result is flagged.
 const DIFFERENCE_MAX: f64 = 0.2;
-/// Rates of the links in the estimates, in Gbit/s.
 const LINKS_GBIT: [u32; 2] = [10, 100];
 
-/// The result of one system in one experiment, as published in the paper and as measured here.
+/// One system in one experiment, as published and as measured here.
 #[derive(Debug, Serialize)]
 struct Comparison {
     figure: u8,
@@ -34,31 +32,30 @@ struct Comparison {
     /// Replies per second in the paper.
     paper_rate: f64,
     paper_gain: f64,
-    /// Measured throughput as a multiple of the unreplicated server's. `None` if that server
-    /// answered nothing.
+    /// Throughput relative to the unreplicated server, or `None` if that sent no replies.
     gain: Option<f64>,
-    /// Measured gain minus the gain in the paper, relative to the latter.
+    /// `(gain - paper_gain) / paper_gain`.
     difference: Option<f64>,
     /// Whether the difference exceeds [`DIFFERENCE_MAX`].
     differs: bool,
-    /// Whether the gain is unreliable, because this system or the unreplicated server may not have
-    /// been limited by its nodes.
+    /// Whether something other than the nodes may have limited this system or the unreplicated
+    /// server.
     is_doubtful: bool,
     cost: Option<Cost>,
-    /// Estimated rates on full-size machines, one for each link speed in [`LINKS_GBIT`].
+    /// One for each of [`LINKS_GBIT`].
     estimates: Option<[Estimate; 2]>,
-    /// Each estimated rate as a multiple of that of the unreplicated server.
+    /// `estimates` relative to the unreplicated server's.
     estimated_gains: Option<[f64; 2]>,
 }
 
-/// Reproduces the given `figures` of the paper, or all figures if the list is empty. `base` has the
-/// options of the command line.
+/// Reproduces `figures`, or all figures if it's empty. `base` holds the command-line options.
 pub(super) fn run(figures: &[u8], base: &Experiment, events: &Events) -> Result<Report, Failure> {
     let chosen = select(figures);
     let experiments = chosen
         .iter()
         .map(|published| experiment(published, base))
         .collect::<Result<Vec<_>, _>>()?;
+
     let mut texts = Vec::new();
     let mut details = Vec::new();
     let mut comparisons = Vec::new();
@@ -75,14 +72,20 @@ pub(super) fn run(figures: &[u8], base: &Experiment, events: &Events) -> Result<
             chosen.len(),
             preset.name
         ));
+
         let gains = experiment.run(events)?;
         texts.push(format!(
             "Figure {figure}. {deviation}\n{}",
             experiment.text(&gains)
         ));
-        details.push(json!({ "figure": figure, "deviation": deviation, "experiment": experiment.json(&gains) }));
+        details.push(json!({
+            "figure": figure,
+            "deviation": deviation,
+            "experiment": experiment.json(&gains),
+        }));
         comparisons.extend(compare(published, &gains));
     }
+
     texts.push(format!(
         "Gains over one unreplicated server, at the highest rate.\n~: read off a graph, at a p99 \
          of 500 µs. *: the nodes may not have been the limit. !: differs by more than {:.0} \
@@ -101,7 +104,7 @@ pub(super) fn run(figures: &[u8], base: &Experiment, events: &Events) -> Result<
         name: "paper",
         text: texts.join("\n\n"),
         json,
-        chart: draw(&comparisons),
+        chart: plot(&comparisons),
     })
 }
 
@@ -113,13 +116,9 @@ fn select(figures: &[u8]) -> Vec<&'static Published> {
 }
 
 fn experiment(published: &Published, base: &Experiment) -> Result<Experiment, Failure> {
-    let cluster = |&Point {
-                       mode,
-                       nodes,
-                       replier_choice,
-                       ..
-                   }: &Point| {
-        GroupArgs::new(mode, nodes, DurabilityArg::Memory).with_replier_choice(replier_choice)
+    let cluster = |point: &Point| {
+        GroupArgs::new(point.mode, point.nodes, DurabilityArg::Memory)
+            .with_replier_choice(point.replier_choice)
     };
     let clusters = published.points.iter().map(cluster).collect();
     let load = LoadArgs {
@@ -143,6 +142,7 @@ fn compare(published: &Published, gains: &Gains) -> Vec<Comparison> {
     let rates = [published.server_rate]
         .into_iter()
         .chain(published.points.iter().map(|point| point.rate));
+
     let comparison = |(index, (row, rate)): (usize, (&Row, f64))| {
         let paper_gain = rate / published.server_rate;
         let estimates = estimate(row);
@@ -166,6 +166,7 @@ fn compare(published: &Published, gains: &Gains) -> Vec<Comparison> {
                 .map(|(own, server)| [0, 1].map(|at| own[at].rate / server[at].rate)),
         }
     };
+
     gains
         .rows()
         .iter()
@@ -176,7 +177,7 @@ fn compare(published: &Published, gains: &Gains) -> Vec<Comparison> {
 }
 
 impl Comparison {
-    /// Returns the cells that begin this comparison's row in each table: figure, load and system.
+    /// Returns the leading cells of this comparison's row in either table.
     fn names(&self) -> [String; 3] {
         [
             self.figure.to_string(),
@@ -208,19 +209,15 @@ fn gain_table(comparisons: &[Comparison]) -> Table {
         "difference",
     ]);
     for row in comparisons.iter().filter(|row| !row.is_server) {
-        table.row(
-            row.names().into_iter().chain([
-                format!("{}{:.2}", row.source_mark(), row.paper_gain),
-                or_dash(
-                    row.gain
-                        .map(|gain| format!("{gain:.2}{}", doubt_mark(row.is_doubtful))),
-                ),
-                or_dash(
-                    row.difference
-                        .map(|share| format!("{:+.0} %{}", share * 100.0, row.difference_mark())),
-                ),
-            ]),
-        );
+        let paper = format!("{}{:.2}", row.source_mark(), row.paper_gain);
+        let measured = row
+            .gain
+            .map(|gain| format!("{gain:.2}{}", doubt_mark(row.is_doubtful)));
+        let difference = row
+            .difference
+            .map(|share| format!("{:+.0} %{}", share * 100.0, row.difference_mark()));
+        let cells = [paper, or_dash(measured), or_dash(difference)];
+        table.row(row.names().into_iter().chain(cells));
     }
     table
 }
@@ -238,9 +235,9 @@ fn estimate_table(comparisons: &[Comparison]) -> Table {
         &fast,
     ]);
     for row in comparisons {
-        let estimate = |at: usize| {
-            let Estimate { rate, limit, .. } = row.estimates?[at];
-            let gain = row.estimated_gains?[at];
+        let estimate = |link: usize| {
+            let Estimate { rate, limit, .. } = row.estimates?[link];
+            let gain = row.estimated_gains?[link];
             Some(format!(
                 "{} k, {gain:.1} x, {}",
                 grouped((rate / 1000.0).round() as u64),
@@ -258,7 +255,7 @@ fn estimate_table(comparisons: &[Comparison]) -> Table {
     table
 }
 
-fn draw(comparisons: &[Comparison]) -> Result<String, ChartError> {
+fn plot(comparisons: &[Comparison]) -> Result<String, ChartError> {
     let rows = || comparisons.iter().filter(|row| !row.is_server);
     let name = |row: &Comparison| {
         let doubt = doubt_mark(row.is_doubtful);
@@ -275,6 +272,7 @@ fn draw(comparisons: &[Comparison]) -> Result<String, ChartError> {
         ),
         ("measured".to_owned(), rows().map(|row| row.gain).collect()),
     ];
+
     let y = format!(
         "!: differs by more than {:.0} %{}",
         DIFFERENCE_MAX * 100.0,

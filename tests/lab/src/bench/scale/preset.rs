@@ -1,4 +1,4 @@
-//! Loads that are defined in the program, not by the command line.
+//! Built-in loads.
 
 use hovercraft_bench::load::LoadArgs;
 use hovercraft_bench::scale::experiment::Experiment;
@@ -7,12 +7,12 @@ use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_commands::output::Failure;
 use hovercraft_measure::service_time::ServiceTime;
 
-/// Share of a core for each node, in percent, if a load needs a CPU limit but `--cpu` is `none`.
+/// Each node's share of a core if a load needs a CPU limit but `--cpu` is `none`.
 const CPU_PERCENT: u32 = 15;
-/// Rate of a link without `--link`, in Mbit/s. It is a hundredth of that in the paper.
+/// Link speed if `--link` is `none`: a hundredth of the paper's.
 const LINK_MBIT: u32 = 100;
 
-/// A named load, and the resource of the nodes that it is meant to saturate.
+/// A named load, and the resource that it's meant to saturate.
 #[derive(Clone, Debug)]
 pub(super) struct Preset {
     pub(super) name: &'static str,
@@ -22,17 +22,16 @@ pub(super) struct Preset {
     pub(super) bottleneck: Bottleneck,
 }
 
-/// The only resource of the nodes that has a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bottleneck {
     Processor,
     Link,
 }
 
-/// The service time of most loads of the paper.
+/// The service time of most loads in the paper.
 pub(super) const ONE_US: ServiceTime = ServiceTime::Fixed { us: 1.0 };
 
-/// Options of the workload `synthetic`. The sizes are in bytes, and `reads` is a share.
+/// Options for the `synthetic` workload. Sizes are in bytes, and `reads` is a fraction.
 pub(super) const fn synthetic(
     request: usize,
     reply: u32,
@@ -47,7 +46,7 @@ pub(super) const fn synthetic(
     options
 }
 
-/// The baseline load of the HovercRaft paper: small writes that compute for 1 µs.
+/// The paper's baseline load.
 pub(super) const SHORT_WRITES: Preset = Preset {
     name: "writes of 1 µs",
     workload: "synthetic",
@@ -55,7 +54,7 @@ pub(super) const SHORT_WRITES: Preset = Preset {
     bottleneck: Bottleneck::Processor,
 };
 
-/// The load of figure 10 of the paper.
+/// The load in figure 10 of the paper.
 pub(super) const LONG_REPLIES: Preset = Preset {
     name: "replies of 6 kB",
     operations: synthetic(24, 6000, ONE_US, 0.0),
@@ -64,7 +63,6 @@ pub(super) const LONG_REPLIES: Preset = Preset {
 };
 
 impl Preset {
-    /// A load of 95 % reads, whose operations take `us` microseconds.
     pub(super) const fn mostly_reads(name: &'static str, us: f64) -> Self {
         Self {
             name,
@@ -73,8 +71,7 @@ impl Preset {
         }
     }
 
-    /// Returns the experiment `base` with this preset's load. Only the resource that the load
-    /// should saturate is limited.
+    /// Returns `base` with this load, limiting only the bottleneck.
     pub(super) fn experiment(&self, base: &Experiment) -> Result<Experiment, Failure> {
         let workload = Some(self.workload.to_owned());
         let operations = self.operations.clone();
@@ -94,8 +91,7 @@ impl Preset {
 }
 
 impl Bottleneck {
-    /// Keeps the command line's limit on this resource, or sets a default if it has none. Removes
-    /// the limit on the other resource.
+    /// Limits this resource, by default if `given` doesn't, and removes the other limit.
     fn resources(self, given: Resources) -> Resources {
         match self {
             Self::Processor => Resources {

@@ -1,7 +1,7 @@
-//! The experiments of figures 7 to 13 of the paper, with their published results.
+//! The experiments behind figures 7 to 13 of the paper, and their published results.
 //!
 //! Source: Kogias and Bugnion, "HovercRaft", EuroSys 2020, §7. Rates are in thousands of requests
-//! per second. A rate from a graph is the highest one with a p99 of at most 500 µs.
+//! per second. From a graph, we take the highest rate with a p99 of at most 500 µs.
 
 use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_commands::args::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
@@ -11,31 +11,29 @@ use serde::Serialize;
 
 use super::preset::{Bottleneck, LONG_REPLIES, ONE_US, Preset, SHORT_WRITES, synthetic};
 
-/// One load of a figure, and the rates that the paper reports for it.
+/// One load in a figure, and the rates reported for it.
 #[derive(Debug)]
 pub(super) struct Published {
     pub(super) figure: u8,
     pub(super) preset: Preset,
     pub(super) source: Source,
-    /// Rate of the unreplicated server, in thousands of requests per second.
+    /// Rate of the unreplicated server.
     pub(super) server_rate: f64,
     pub(super) points: &'static [Point],
-    /// How this project's experiment differs from the experiment in the paper.
+    /// How our experiment differs from the paper's.
     pub(super) deviation: &'static str,
 }
 
-/// The place in the paper from which a rate is taken.
+/// Where in the paper a rate comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Source {
-    /// The text states the rate.
     Text,
-    /// The rate is read off the graph, to about 1 %.
+    /// Accurate to about 1 %.
     Graph,
 }
 
-/// A cluster configuration from the paper, and its published rate in thousands of requests per
-/// second.
+/// A cluster configuration and its published rate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) mode: ModeArg,
@@ -53,7 +51,7 @@ const fn point(mode: ModeArg, nodes: u16, rate: f64) -> Point {
     }
 }
 
-/// The load of figures 11 and 12. Its mean service time is 10 µs.
+/// The load in figures 11 and 12, with a mean service time of 10 µs.
 const MIXED_READS: Preset = Preset {
     name: "75 % reads",
     operations: synthetic(
@@ -78,9 +76,8 @@ const fn requests_of(name: &'static str, request_size: usize) -> Preset {
 }
 
 const SHARED_REPLIES: &str =
-    "All nodes reply, except in mode raft. In the paper only the leader does.";
+    "All nodes reply, except in raft mode. In the paper only the leader does.";
 
-/// All experiments, in the order of the figures.
 pub(super) static EXPERIMENTS: [Published; 8] = [
     Published {
         figure: 7,
@@ -93,7 +90,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             point(HovercraftPlusPlus, 3, 984.0),
         ],
         deviation: "Only the ends of the curves are compared; `hovercraft bench curve` measures \
-                    latencies. All nodes reply, except in mode raft.",
+                    latencies. All nodes reply, except in raft mode.",
     },
     Published {
         figure: 8,
@@ -123,8 +120,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         figure: 9,
         preset: SHORT_WRITES,
         source: Source::Graph,
-        // Figure 9 has no unreplicated server. This rate is that of figure 7, which has the same
-        // load.
+        // Figure 9 has no unreplicated server, so use figure 7, which has the same load.
         server_rate: 986.0,
         points: &[
             point(Raft, 3, 985.0),
@@ -140,7 +136,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             point(HovercraftPlusPlus, 7, 981.0),
             point(HovercraftPlusPlus, 9, 986.0),
         ],
-        deviation: "All nodes reply, except in mode raft. In mode hovercraft the leader \
+        deviation: "All nodes reply, except in raft mode. In hovercraft mode the leader \
                     multicasts its Appends; in the paper it sends one to each follower.",
     },
     Published {
@@ -152,7 +148,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             point(HovercraftPlusPlus, 3, 534.0),
             point(HovercraftPlusPlus, 5, 711.0),
         ],
-        deviation: "The queues of the repliers have their default bound, not 128.",
+        deviation: "The repliers' queues have their default bound, not 128.",
     },
     Published {
         figure: 11,
@@ -173,7 +169,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         figure: 12,
         preset: MIXED_READS,
         source: Source::Text,
-        // The text gives this capacity with figure 11, which has the same load.
+        // Stated in the text for figure 11, which has the same load.
         server_rate: 100.0,
         points: &[
             point(HovercraftPlusPlus, 2, 160.0),
@@ -187,7 +183,8 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         preset: Preset {
             name: "YCSB-E",
             workload: "ycsb-e",
-            // Scans are ten times as long as in the paper, so shorter records give equal replies.
+            // Our scans return ten times as many records, so smaller ones keep the replies the same
+            // size.
             operations: WorkloadOptions::DEFAULT.with_value_size(100),
             bottleneck: Bottleneck::Processor,
         },

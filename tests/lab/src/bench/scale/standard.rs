@@ -1,4 +1,4 @@
-//! `bench scale --standard`: four loads that show when more nodes help, and when they do not.
+//! `bench scale --standard`: four loads that show when more nodes help, and when they don't.
 
 use hovercraft_bench::chart::{self, ChartError, Labels, Line};
 use hovercraft_bench::scale::Report;
@@ -17,12 +17,13 @@ static LOADS: [Preset; 4] = [
     SHORT_WRITES,
 ];
 
-/// Measures each standard load on the clusters of `base`.
+/// Measures each standard load on `base`'s clusters.
 pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure> {
     let experiments = LOADS
         .iter()
         .map(|preset| preset.experiment(base))
         .collect::<Result<Vec<_>, _>>()?;
+
     let mut texts = Vec::new();
     let mut loads = Vec::<Value>::new();
     let mut lines = Vec::new();
@@ -34,6 +35,7 @@ pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure>
             LOADS.len(),
             preset.name
         ));
+
         let gains = experiment.run(events)?;
         texts.push(experiment.text(&gains));
         loads.push(json!({ "name": preset.name, "experiment": experiment.json(&gains) }));
@@ -43,7 +45,8 @@ pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure>
         ));
         is_doubtful |= !gains.warnings().is_empty();
     }
-    let chart = draw(&lines, is_doubtful);
+
+    let chart = plot(&lines, is_doubtful);
     Ok(Report {
         name: "standard",
         text: texts.join("\n\n"),
@@ -52,11 +55,11 @@ pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure>
     })
 }
 
-/// Returns one chart line for each replication mode. A line's name includes its mode only if there
-/// are several modes.
+/// Returns one line per replication mode, naming the mode only if there are several.
 fn lines_of(load: &str, gains: &Gains) -> Vec<Line> {
     let mut modes: Vec<&str> = gains.clusters().map(|row| row.mode()).collect();
     modes.dedup();
+
     let line = |mode: &&str| {
         let rows = || gains.clusters().filter(|row| row.mode() == *mode);
         let mark = doubt_mark(rows().any(|row| gains.is_doubtful(row)));
@@ -75,7 +78,7 @@ fn lines_of(load: &str, gains: &Gains) -> Vec<Line> {
     modes.iter().map(line).collect()
 }
 
-fn draw(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
+fn plot(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
     chart::multiples(
         Labels {
             title: "Gain from more nodes",

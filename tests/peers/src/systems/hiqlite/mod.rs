@@ -66,7 +66,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Connects, waits until all nodes vote, and creates the records.
+    /// Connects, waits until all nodes are voters, and creates the records.
     pub async fn fill(&mut self, workload: Workload) -> Result<()> {
         let members = node::members(&self.ports);
         for _ in 0..workload.connections {
@@ -101,7 +101,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all nodes vote, and returns the index of the leader.
+    /// Waits until all nodes are voters, and returns the index of the leader.
     async fn leader(&self) -> Result<usize> {
         let id = servers::wait_until(self.directory.path(), async || {
             self.connections[0].leader().await
@@ -111,7 +111,7 @@ impl Cluster {
     }
 }
 
-/// Lets a node run the load itself; see [`node::run`].
+/// Has a node run the load itself; see [`node::run`].
 async fn run_inside(node: &mut Child, load: Load) -> Result<Measurement> {
     let request = serde_json::to_string(&load)? + "\n";
     node.stdin

@@ -8,8 +8,7 @@ use super::store::{Cache, Connection, SECRET};
 use crate::load;
 use crate::systems::Durability;
 
-/// Log entries between two snapshots. hiqlite's authors advise raising the default of 10,000 for
-/// loads with many writes.
+/// hiqlite's authors advise raising the default of 10,000 for write-heavy loads.
 const LOGS_UNTIL_SNAPSHOT: u64 = 100_000;
 /// Size of a WAL file in bytes, as in hiqlite's own benchmark.
 const WAL_SIZE: u32 = 8 << 20;
@@ -29,8 +28,7 @@ pub struct Args {
     data_dir: String,
 }
 
-/// Returns the members of a cluster with these ports: for each node that of its API, then that of
-/// Raft.
+/// Returns the cluster's members. `ports` holds each node's API port followed by its Raft port.
 pub fn members(ports: &[u16]) -> Vec<Node> {
     let address = |port| format!("127.0.0.1:{port}");
     let member = |(id, ports): (u64, &[u16])| Node {
@@ -41,8 +39,8 @@ pub fn members(ports: &[u16]) -> Vec<Node> {
     (1..).zip(ports.chunks_exact(2)).map(member).collect()
 }
 
-/// Runs a node. Each line on stdin is a [`load::Load`] in JSON, which the node runs with its
-/// embedded client. It replies with a [`load::Measurement`] on stdout.
+/// Runs a node. For each JSON [`load::Load`] on stdin, runs it with the embedded client and prints
+/// a [`load::Measurement`].
 pub fn run(args: &Args) -> Result<()> {
     crate::runtime::builder().build()?.block_on(serve(args))
 }
@@ -67,9 +65,9 @@ async fn serve(args: &Args) -> Result<()> {
 fn config(args: &Args) -> NodeConfig {
     let defaults = NodeConfig::default();
     let raft_config = RaftConfig {
-        // Its authors suggest a higher limit than 128 for many writes.
+        // Its authors suggest more than 128 for write-heavy loads.
         max_payload_entries: 1024,
-        // Heartbeats wait behind writes, so the defaults cause elections with 1024 in flight.
+        // Heartbeats queue behind writes, so the defaults cause elections with 1024 in flight.
         heartbeat_interval: 1000,
         election_timeout_min: 20_000,
         election_timeout_max: 30_000,

@@ -8,13 +8,13 @@ use crate::load::{self, Store, Workload};
 use crate::servers::NODES;
 use crate::systems::Durability;
 
-/// The secret of nodes and clients, which only listen on the loopback interface.
+/// Needn't be secret, because the nodes only listen on the loopback interface.
 pub const SECRET: &str = "only for this benchmark";
 const CREATE: &str = "CREATE TABLE kv (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID";
 const PUT: &str =
     "INSERT INTO kv VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 const GET: &str = "SELECT value FROM kv WHERE key = $1";
-/// Number of records in each transaction of the fill.
+/// Records per transaction during the fill.
 const FILL_BATCH: u64 = 100;
 
 #[derive(CacheVariants, Debug)]
@@ -54,8 +54,8 @@ impl Connection {
         Ok(Self::new(client, durability))
     }
 
-    /// Returns the id of the leader. Fails unless all nodes vote, because a smaller quorum would be
-    /// faster.
+    /// Returns the leader's id. Fails unless all nodes are voters, because a smaller quorum would
+    /// be unfairly fast.
     pub async fn leader(&self) -> Result<u64> {
         let metrics = match self.durability {
             Durability::Memory => self.client.metrics_cache().await?,
