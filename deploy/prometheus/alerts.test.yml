@@ -249,7 +249,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftDiskNearlyFull"}', value: 1}
 
-  - name: DiskLacksRoom
+  - name: OutOfDiskSpace
     interval: 1m
     input_series:
       - series: 'hovercraft_node_disk_shortfall_bytes{job="hovercraft", node="1"}'

@@ -94,16 +94,16 @@ impl ClusterId {
 
     /// Returns the provisional id that a restored node uses until there is a leader. `origin`
     /// identifies the backup.
-    pub const fn of_origin(origin: u32) -> Self {
+    pub const fn from_origin(origin: u32) -> Self {
         let origin = if origin == 0 { 1 } else { origin };
         Self((origin as u64) << 32)
     }
 
     /// Generates a complete id from `random`, keeping the origin if there is one.
     #[must_use]
-    pub const fn drawn(self, random: u64) -> Self {
+    pub const fn complete_with(self, random: u64) -> Self {
         let origin = if self.0 >> 32 == 0 {
-            Self::of_origin((random >> 32) as u32)
+            Self::from_origin((random >> 32) as u32)
         } else {
             self
         };
@@ -148,9 +148,9 @@ mod tests {
 
     #[test]
     fn ids_of_different_clusters_disagree() {
-        let fresh = ClusterId::UNKNOWN.drawn(0x0000_0005_0000_0006);
-        let restored = ClusterId::of_origin(9);
-        let [one, other] = [7, 8].map(|random| restored.drawn(random));
+        let fresh = ClusterId::UNKNOWN.complete_with(0x0000_0005_0000_0006);
+        let restored = ClusterId::from_origin(9);
+        let [one, other] = [7, 8].map(|random| restored.complete_with(random));
         assert_eq!(
             (fresh.0, one.0),
             (0x0000_0005_0000_0006, 0x0000_0009_0000_0007)
@@ -175,12 +175,12 @@ mod tests {
             (fresh, one),
             (fresh, restored),
             (one, other),
-            (restored, ClusterId::of_origin(8)),
+            (restored, ClusterId::from_origin(8)),
         ] {
             assert!(!a.agrees_with(b) && !b.agrees_with(a), "{a} {b}");
         }
         assert!(
-            ClusterId::UNKNOWN.drawn(0).is_complete(),
+            ClusterId::UNKNOWN.complete_with(0).is_complete(),
             "no random number leads to an incomplete id"
         );
     }

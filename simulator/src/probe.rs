@@ -6,12 +6,12 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::{ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-/// Accessors for an applier's service, supplied by the [`Program`](crate::world::Program) because
+/// Accessors for an applier's service, supplied by the [`BuildInfo`](crate::world::BuildInfo) because
 /// only it knows the service's type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
     /// Drains the recorded calls, or returns `None` if the service doesn't record them.
-    pub(crate) take_calls: fn(&Applier) -> Option<Vec<Made>>,
+    pub(crate) take_calls: fn(&Applier) -> Option<Vec<RecordedCall>>,
     /// Whether a fault has corrupted the service's state.
     pub(crate) is_damaged: fn(&Applier) -> bool,
 }
@@ -25,9 +25,9 @@ impl Probe {
 }
 
 /// A call executed by one replica, with its result.
-pub(crate) struct Made {
+pub(crate) struct RecordedCall {
     pub(crate) call: Call,
-    pub(crate) done: Done,
+    pub(crate) done: CallOutput,
     /// The deadline and id of the next timer after the call, or `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
     /// Whether the call modified a parallel service.
@@ -80,7 +80,7 @@ impl Action {
 
 /// The result of a [`Call`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Done {
+pub(crate) struct CallOutput {
     pub(crate) answer: CallResult,
     /// Events sent to clients.
     pub(crate) messages: Vec<(ClientId, Bytes)>,

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use hovercraft_commands::args::ModeArg;
+use hovercraft_commands::cluster_files::ClusterFiles;
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
-use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::NodeCommand;
 use hovercraft_config::{ClusterConfig, LocalPorts, keys};
 use hovercraft_measure::machine::installed;

@@ -124,15 +124,15 @@ impl Observer for Watch<'_> {
             .set_message(format!("{} operations", grouped(answered)));
     }
 
-    fn begins(&mut self, answered: u64) {
+    fn measurement_started(&mut self, answered: u64) {
         (self.on_boundary)(answered);
     }
 
-    fn ends(&mut self, answered: u64) {
+    fn measurement_ended(&mut self, answered: u64) {
         (self.on_boundary)(answered);
     }
 
-    fn give_up(&mut self) -> bool {
+    fn should_abort(&mut self) -> bool {
         self.events.take_stop()
     }
 }

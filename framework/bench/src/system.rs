@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft_commands::args::{DurabilityArg, FanOutArg, ModeArg};
+use hovercraft_commands::cluster_files::ClusterFiles;
 use hovercraft_commands::health::Activity;
 use hovercraft_commands::local::{self, LocalCluster, PortBlock};
 use hovercraft_commands::output::{Failure, tell};
-use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::{Events, NodeCommand};
 use hovercraft_config::{ClientOptions, ClusterConfig, Durability, FanOut};
 use hovercraft_core::NodeId;
@@ -251,14 +251,13 @@ impl System {
         // Read CPU times first, because they must line up with `answered`.
         let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
         let times = own
-            .filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?)))
+            .filter_map(|(id, node)| Some((*id, process::cpu_time(node.pid()).ok()?)))
             .collect();
         let aggregator = self
             .cluster
             .as_ref()
             .and_then(|cluster| cluster.aggregator.as_ref());
-        let aggregator =
-            aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
+        let aggregator = aggregator.and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
 
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
         // Even if the load bypasses the kernel, a status request mustn't set up rings

@@ -182,7 +182,7 @@ impl Bench<'_> {
         let Report {
             measured,
             counts,
-            processor_time,
+            cpu_time,
             replies,
             failure,
         } = report;
@@ -220,7 +220,7 @@ impl Bench<'_> {
             failed: total.failed,
             overrun: total.overrun,
             client: counts,
-            load_us: processor_time.as_nanos() as f64 / 1e3 / total.completed.max(1) as f64,
+            load_us: cpu_time.as_nanos() as f64 / 1e3 / total.completed.max(1) as f64,
             replies: replies
                 .into_iter()
                 .map(|(address, count)| (name(address), count as f64 / reply_count))
@@ -320,7 +320,7 @@ pub(super) fn class_table<'a>(
 /// Converts a load generator error into a message for the user.
 pub fn failure(error: GeneratorError) -> Failure {
     match error {
-        GeneratorError::GivenUp => Failure::new("interrupted")
+        GeneratorError::Interrupted => Failure::new("interrupted")
             .means("The benchmark's processes were stopped; there is no result."),
         GeneratorError::Silent { .. } => {
             Failure::new(error).means("The run was stopped; there is no result.")

@@ -167,7 +167,7 @@ pub struct Workloads {
     /// The default `--workload`, or `None` for the first.
     pub default: Option<String>,
     /// Each workload with the name of its service.
-    pub of_apps: Vec<(String, Box<dyn Workload>)>,
+    pub by_app: Vec<(String, Box<dyn Workload>)>,
 }
 
 /// Global because the `--workload` parser needs it before any command runs.
@@ -194,7 +194,7 @@ impl Workloads {
 
     /// Iterates over the workloads and their services.
     pub fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
-        self.of_apps
+        self.by_app
             .iter()
             .filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
     }
@@ -219,9 +219,9 @@ impl Workloads {
 }
 
 /// The `requests` workload, which sends the application's own random requests.
-pub struct Drawn(pub Draw);
+pub struct RandomWorkload(pub Draw);
 
-impl Workload for Drawn {
+impl Workload for RandomWorkload {
     fn name(&self) -> &str {
         "requests"
     }

@@ -319,7 +319,7 @@ impl AnyApp {
     ) -> Result<(&'a Self, Arc<Descriptor>), String> {
         let apps = Vec::from_iter(apps);
         let named = state
-            .in_force()
+            .active_version()
             .and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
 
         let mut first_error = None;

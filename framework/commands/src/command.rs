@@ -15,12 +15,12 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::any_app::AnyApp;
+use crate::cluster_files::find_config;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{
     EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes,
     say_value, tell, tell_progress, to_hex,
 };
-use crate::place::find_config;
 pub use crate::signals::{StopSignals, is_ignored};
 
 /// The `--config` option, which selects a cluster.

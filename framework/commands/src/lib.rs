@@ -40,8 +40,8 @@ pub mod health;
 pub mod reports;
 
 // Running a cluster on this machine.
+pub mod cluster_files;
 pub mod local;
-pub mod place;
 pub mod processes;
 
 // Testing a service.

@@ -16,9 +16,9 @@ use hovercraft_core::node::StatusReport;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
+use crate::cluster_files::{self, ClusterFiles};
 use crate::naming::short_name;
 use crate::output::{Failure, tell};
-use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
 /// How long a starting cluster may go without making progress.
@@ -74,7 +74,7 @@ impl LocalCluster {
         })?;
 
         let path = files.config();
-        place::create_private(&path)
+        cluster_files::create_private(&path)
             .and_then(|mut file| file.write_all(config.to_toml().as_bytes()))
             .map_err(|error| {
                 Failure::new(format!(

@@ -40,7 +40,7 @@ struct Names {
 
 /// Sets the binary's name, and what the user types before a command, which differs inside a host's
 /// parser. Only the first call has an effect.
-pub(crate) fn set_program_name(name: &str, path: &str) {
+pub(crate) fn set_binary_name(name: &str, path: &str) {
     let short = name.rsplit(' ').next().unwrap_or_default();
     _ = NAMES.set(Names {
         path: path.to_owned(),
@@ -49,7 +49,7 @@ pub(crate) fn set_program_name(name: &str, path: &str) {
 }
 
 /// Returns what the user types before a command, such as `hovercraft` or `shop admin`.
-pub fn program_name() -> &'static str {
+pub fn binary_name() -> &'static str {
     NAMES.get().map_or("hovercraft", |names| &names.path)
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn short_name() -> &'static str {
 
 /// Replaces `hovercraft` with the binary's name in any commands that `text` quotes.
 pub(crate) fn own(text: &str) -> Cow<'_, str> {
-    rename(text, program_name())
+    rename(text, binary_name())
 }
 
 fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {

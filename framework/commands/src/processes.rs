@@ -286,7 +286,7 @@ pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
 
 /// Returns a command that runs this binary, for the caller to add a subcommand to.
 pub(crate) fn this_program() -> Command {
-    let mut command = child::this_program();
+    let mut command = child::current_exe_command();
     command.env(PARENT, std::process::id().to_string());
     if RELAUNCHES_THROUGH_HOST.load(Ordering::Relaxed) {
         let mut arguments = std::env::args_os();
@@ -495,7 +495,7 @@ mod tests {
 
     #[test]
     fn the_tail_of_a_log_has_only_the_lines_of_its_own_process() {
-        let files = crate::place::ClusterFiles::take(
+        let files = crate::cluster_files::ClusterFiles::take(
             &std::env::temp_dir().join(format!("hovercraft-test-launch-{}", std::process::id())),
         );
         let files = files.expect("the directory is free");

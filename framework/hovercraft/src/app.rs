@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use history::subject::Subject;
 #[cfg(feature = "bench")]
-use hovercraft_bench::workload::{Drawn, Workload};
+use hovercraft_bench::workload::{RandomWorkload, Workload};
 use hovercraft_commands::any_app::FrontEnd;
 use hovercraft_commands::versions::Candidate;
 use hovercraft_commands::{AnyApp, Runnable};
@@ -23,7 +23,7 @@ use crate::subcommand::Command;
 /// A service, along with the settings that command-line tools need to run, test and benchmark it.
 ///
 /// Call [`run`](Self::run) to use it as your binary's command line, or add it to a
-/// [`Program`](crate::Program) with other services.
+/// [`BuildInfo`](crate::BuildInfo) with other services.
 ///
 /// ```no_run
 /// # use hovercraft::App;
@@ -32,7 +32,7 @@ use crate::subcommand::Command;
 /// App::new("registers", Registers::default).suggest("status").run()
 /// # }
 /// ```
-#[must_use = "an `App` does nothing until it runs, or is added to a `Program`"]
+#[must_use = "an `App` does nothing until it runs, or is added to a `BuildInfo`"]
 pub struct App<S, K> {
     app: AnyApp,
     new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -114,7 +114,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Makes `up` also start a front end, which is a proxy that clients connect to over TCP.
     ///
-    /// `up` runs the [custom command](crate::Program::command) named `command` with
+    /// `up` runs the [custom command](crate::BuildInfo::command) named `command` with
     /// `--config FILE --listen ADDRESS`. It then passes the proxy's port to `client`, which returns
     /// a client command line to suggest to the user.
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
@@ -133,7 +133,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// same one.
     ///
     /// By default, [`run`](Self::run) simulates the service with its [requests](Self::requests).
-    /// There is no default for an app that is [added to a `Program`](crate::Program::app).
+    /// There is no default for an app that is [added to a `BuildInfo`](crate::BuildInfo::app).
     ///
     /// ```no_run
     /// # use hovercraft::App;
@@ -155,16 +155,16 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Runs the command line for this service alone, under its name, and returns the exit code.
     ///
     /// # Panics
-    /// Panics if an `App` or `Program` has already run in this process.
+    /// Panics if an `App` or `BuildInfo` has already run in this process.
     pub fn run(self) -> ExitCode {
         self.run_from(std::env::args_os())
     }
 
     /// Like [`run`](Self::run), but with explicit arguments. See
-    /// [`Program::run_from`](crate::Program::run_from).
+    /// [`BuildInfo::run_from`](crate::BuildInfo::run_from).
     ///
     /// # Panics
-    /// Panics if an `App` or `Program` has already run in this process.
+    /// Panics if an `App` or `BuildInfo` has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
@@ -172,10 +172,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     /// Runs a [`Command`] that your own parser produced, and returns its exit code. See
-    /// [`Program::run_command`](crate::Program::run_command).
+    /// [`BuildInfo::run_command`](crate::BuildInfo::run_command).
     ///
     /// # Panics
-    /// Panics if an `App` or `Program` has already run in this process.
+    /// Panics if an `App` or `BuildInfo` has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
@@ -213,12 +213,12 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     pub(crate) fn add_to(self, contents: &mut Contents) {
         #[cfg(feature = "bench")]
         {
-            let workloads = &mut contents.workloads.of_apps;
+            let workloads = &mut contents.workloads.by_app;
             for workload in self.workloads {
                 workloads.push((self.app.name.clone(), workload));
             }
             if let Some(generate) = self.app.requests.clone() {
-                workloads.push((self.app.name.clone(), Box::new(Drawn(generate))));
+                workloads.push((self.app.name.clone(), Box::new(RandomWorkload(generate))));
             }
         }
 
@@ -226,7 +226,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         if let Some(simulation) = self.simulation {
             contents
                 .simulations
-                .of_apps
+                .by_app
                 .push((self.app.name.clone(), simulation));
         }
 

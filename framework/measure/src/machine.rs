@@ -29,7 +29,7 @@ impl Machine {
             system, release, ..
         } = machine::names();
         Self {
-            processor: machine::processor(),
+            processor: machine::cpu_model(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             system,
             kernel: release,
@@ -56,10 +56,10 @@ impl std::fmt::Display for Machine {
 
 /// Returns the disk space used under `directory`, in bytes. Files that vanish meanwhile count as
 /// zero.
-pub fn disk_taken(directory: &Path) -> u64 {
+pub fn disk_usage(directory: &Path) -> u64 {
     // `blocks` is always in units of 512 bytes.
     let taken = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_taken(&entry.path()),
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
     fs::read_dir(directory)

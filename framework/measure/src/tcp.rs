@@ -100,18 +100,18 @@ pub fn closed_loop(
         let now = clock.now();
         if !begun && now >= begin {
             begun = true;
-            observer.begins(answered);
+            observer.measurement_started(answered);
         }
         if now >= end {
-            observer.ends(answered);
+            observer.measurement_ended(answered);
             return Ok(report);
         }
         if now.since(last_progress) >= PROGRESS_INTERVAL {
             last_progress = now;
             let share = now.since(start).as_secs_f64() / end.since(start).as_secs_f64();
             observer.progress(share, answered);
-            if observer.give_up() {
-                return Err(GeneratorError::GivenUp);
+            if observer.should_abort() {
+                return Err(GeneratorError::Interrupted);
             }
         }
     }

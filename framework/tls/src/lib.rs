@@ -58,7 +58,7 @@ impl Tls {
     ///
     /// The two files can't be replaced atomically, so the old certificate stays in use until they
     /// match again.
-    pub fn present(&mut self) -> Arc<Certified> {
+    pub fn current(&mut self) -> Arc<Certified> {
         // Don't short-circuit, because each watch has to consume its own change.
         let has_changed = self.chain.has_changed() | self.key.has_changed();
         if has_changed || self.is_outdated {

@@ -5,7 +5,9 @@ use r2p2::{Address, Instant};
 use super::{AggregatorConfig, Counters};
 use crate::To;
 use crate::id::{ClusterId, LogIndex, MemberId, Term};
-use crate::message::{AggCommit, AppendAck, AppendHead, Arm, Envelope, Figures, MEMBERS_MAX};
+use crate::message::{
+    AggCommit, AppendAck, AppendHead, Arm, Envelope, MEMBERS_MAX, MemberProgress,
+};
 
 #[derive(Debug)]
 pub(super) struct Arming {
@@ -173,7 +175,7 @@ impl Arming {
             return Err(Refused::UnknownSender);
         };
         if guard!("aggregator-ack-from-other-address", member.address != from)
-            && !mutated!(AggregatorCountsStrangers)
+            && !mutated!(AggregatorCountsNonMembers)
         {
             return Err(Refused::UnknownSender);
         }
@@ -229,7 +231,7 @@ impl Arming {
         self.commit_advanced = false;
         self.forward_at = None;
 
-        let members = self.members.iter().map(|member| Figures {
+        let members = self.members.iter().map(|member| MemberProgress {
             id: member.id,
             matched: member.matched,
             applied: member.applied,

@@ -60,8 +60,8 @@ use r2p2::{Address, Instant};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::message::{
-    AggCommit, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope, MessageError, Seen, Writer,
-    kind, whole_message,
+    AggCommit, AggregatorInput, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope,
+    MessageError, Writer, kind, whole_message,
 };
 use crate::{Output, Role, To};
 pub use counters::{Counters, Gauges};
@@ -182,7 +182,7 @@ impl Aggregator {
             self.counters.packets_malformed += 1;
             return;
         };
-        let (envelope, seen) = match Seen::parse(body) {
+        let (envelope, seen) = match AggregatorInput::parse(body) {
             Ok(parsed) => parsed,
             Err(MessageError::Version { .. }) => {
                 self.counters.messages_ignored_other_version += 1;
@@ -201,17 +201,19 @@ impl Aggregator {
         let arming = self.armed[index].as_ref();
         let is_other_cluster =
             arming.is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
-        if is_other_cluster && !matches!(seen, Seen::Arm(_)) {
+        if is_other_cluster && !matches!(seen, AggregatorInput::Arm(_)) {
             guard!("aggregator-other-cluster");
             self.counters.messages_ignored_other_cluster += 1;
             return;
         }
 
         match seen {
-            Seen::Append(head) => self.handle_append(now, index, from, &envelope, &head, packet),
-            Seen::AppendAck(ack) => self.handle_ack(now, index, from, &envelope, ack),
-            Seen::Arm(arm) => self.handle_arm(now, index, from, &envelope, &arm),
-            Seen::Other => {
+            AggregatorInput::Append(head) => {
+                self.handle_append(now, index, from, &envelope, &head, packet)
+            }
+            AggregatorInput::AppendAck(ack) => self.handle_ack(now, index, from, &envelope, ack),
+            AggregatorInput::Arm(arm) => self.handle_arm(now, index, from, &envelope, &arm),
+            AggregatorInput::Other => {
                 self.counters.messages_ignored_not_needed += 1;
                 // Heartbeats and the like still show that the leader is alive.
                 if arming.is_some_and(|arming| arming.is_leader(from, &envelope)) {

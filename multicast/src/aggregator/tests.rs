@@ -550,8 +550,10 @@ fn without_multicast_every_member_gets_a_copy() {
     };
     assert_eq!(to.addresses(), [address(2), address(3)]);
     let (_, body) = whole_message(&packet).expect("the message has one packet");
-    let (head, seen) = Seen::parse(body).expect("the message is valid");
-    assert!(head == envelope(1) && matches!(seen, Seen::Append(head) if head.last() == 20));
+    let (head, seen) = AggregatorInput::parse(body).expect("the message is valid");
+    assert!(
+        head == envelope(1) && matches!(seen, AggregatorInput::Append(head) if head.last() == 20)
+    );
     let (to, ..) = harness
         .next_output()
         .expect("two of three have acknowledged");

@@ -78,7 +78,7 @@ impl Attachment {
 
     /// Records that an interface was removed, so that [`renew`](Self::renew) restores its
     /// memberships even if it reappears unchanged.
-    pub fn note_removed(&mut self, index: u32) {
+    pub fn mark_removed(&mut self, index: u32) {
         if let Some(known) = &mut self.interface
             && known.index == index
         {

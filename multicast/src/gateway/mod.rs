@@ -249,7 +249,8 @@ impl Gateway {
     pub fn check(&self) -> Result<(), String> {
         let credits = || self.credits.iter().map(|(_, held)| held);
         invariant!(
-            self.shares.are(credits().map(|held| (held.owner.key, 1))),
+            self.shares
+                .matches(credits().map(|held| (held.owner.key, 1))),
             "the shares differ from the credits"
         );
 
@@ -515,8 +516,8 @@ impl Gateway {
         let nodes = Nodes::of(packet);
         let has_moved =
             matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
-        if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayBelievesStrangers) {
-            guard!("gateway-feedback-of-stranger");
+        if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayTrustsNonMembers) {
+            guard!("gateway-feedback-of-non-member");
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }

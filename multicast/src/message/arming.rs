@@ -56,12 +56,12 @@ pub struct AggCommit {
     /// first entry.
     pub commit: LogIndex,
     /// Each member's progress.
-    pub members: Vec<Figures>,
+    pub members: Vec<MemberProgress>,
 }
 
 /// One member's progress in an [`AggCommit`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Figures {
+pub struct MemberProgress {
     /// The member's id.
     pub id: MemberId,
     /// Highest acknowledged index or, for the leader, highest persisted.
@@ -200,7 +200,7 @@ impl AggCommit {
                 return Err(MessageError::BadValue("reserved field"));
             }
             let id = MemberId::new(node, Incarnation(from.u32()?));
-            members.push(Figures {
+            members.push(MemberProgress {
                 id,
                 matched: from.number()?,
                 applied: from.number()?,

@@ -37,7 +37,7 @@ pub struct Writer(Vec<u8>);
 impl Writer {
     /// Creates a writer with `headroom` leading zero bytes and capacity for `len` more.
     #[inline]
-    pub fn behind(headroom: usize, len: usize) -> Self {
+    pub fn with_headroom(headroom: usize, len: usize) -> Self {
         let mut bytes = Vec::with_capacity(headroom + len);
         bytes.resize(headroom, 0);
         Self(bytes)

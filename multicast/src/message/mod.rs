@@ -13,7 +13,7 @@ mod codec;
 
 pub use acknowledgement::{AppendAck, Reject};
 pub use append::{APPEND_LEN, AppendHead};
-pub use arming::{AggCommit, Arm, ArmMember, Armed, Figures, MEMBERS_MAX};
+pub use arming::{AggCommit, Arm, ArmMember, Armed, MEMBERS_MAX, MemberProgress};
 pub(crate) use audience::whole_message;
 pub use audience::{is_for_aggregator, may_come_from_aggregator};
 pub use codec::{MessageError, Reader, Writer};
@@ -84,7 +84,7 @@ impl Envelope {
 
     /// Starts a message with this envelope, and returns a writer for the rest.
     pub fn emit(&self, kind: u8) -> Writer {
-        let mut to = Writer::behind(0, 128);
+        let mut to = Writer::with_headroom(0, 128);
         self.write(kind, &mut to);
         to
     }
@@ -139,7 +139,7 @@ impl Envelope {
 
 /// An internal message, decoded only as far as the aggregator needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Seen {
+pub enum AggregatorInput {
     /// An Append, without its entries.
     Append(AppendHead),
     /// An acknowledgement of an Append or Heartbeat.
@@ -150,7 +150,7 @@ pub enum Seen {
     Other,
 }
 
-impl Seen {
+impl AggregatorInput {
     /// Parses the envelope and the relevant part of a message.
     ///
     /// # Errors

@@ -62,7 +62,7 @@ fn an_acknowledgement_with_an_arm_id_has_no_other_purpose() {
             ..AppendAck::default()
         };
         let bytes = emit(kind::APPEND_ACK, |to| ack.emit(to));
-        assert_eq!(Seen::parse(&bytes).is_ok(), good, "{ack:?}");
+        assert_eq!(AggregatorInput::parse(&bytes).is_ok(), good, "{ack:?}");
     }
 }
 
@@ -83,10 +83,10 @@ fn member_count_at_the_limit_and_one_past_it() {
             members,
         };
         let bytes = emit(kind::ARM, |to| arm.emit(to));
-        assert_eq!(Seen::parse(&bytes).is_ok(), good, "{count}");
+        assert_eq!(AggregatorInput::parse(&bytes).is_ok(), good, "{count}");
 
         let members = (1..=count as u16)
-            .map(|node| Figures {
+            .map(|node| MemberProgress {
                 id: member(node),
                 matched: 1,
                 applied: 1,
@@ -99,7 +99,7 @@ fn member_count_at_the_limit_and_one_past_it() {
             commit: 1,
             members,
         };
-        let mut to = Writer::behind(0, 0);
+        let mut to = Writer::with_headroom(0, 0);
         commit.emit(&mut to);
         assert_eq!(
             AggCommit::parse(&mut Reader::new(&to.finish())).is_ok(),
@@ -120,7 +120,7 @@ fn an_arm_lists_each_member_once() {
     };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
     assert_eq!(
-        Seen::parse(&bytes),
+        AggregatorInput::parse(&bytes),
         Err(MessageError::BadValue("member list"))
     );
 }
@@ -136,11 +136,11 @@ fn index_0_and_arm_id_0_are_invalid() {
     };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
     assert_eq!(
-        Seen::parse(&bytes),
+        AggregatorInput::parse(&bytes),
         Err(MessageError::BadValue("first index of the term"))
     );
 
-    let mut to = Writer::behind(0, 0);
+    let mut to = Writer::with_headroom(0, 0);
     Armed { request: 1, arm: 0 }.emit(&mut to);
     assert_eq!(
         Armed::parse(&mut Reader::new(&to.finish())),
@@ -152,7 +152,7 @@ proptest! {
     #[test]
     fn parse_inverts_emit(envelope in any_envelope(), seen in any_seen()) {
         let bytes = emit_seen(&envelope, &seen);
-        prop_assert_eq!(Seen::parse(&bytes), Ok((envelope, seen)));
+        prop_assert_eq!(AggregatorInput::parse(&bytes), Ok((envelope, seen)));
     }
 
     #[test]
@@ -160,7 +160,7 @@ proptest! {
         request in any::<u64>(),
         commit in any_commit(),
     ) {
-        let mut to = Writer::behind(0, 0);
+        let mut to = Writer::with_headroom(0, 0);
         let armed = Armed { request, arm: commit.arm };
         armed.emit(&mut to);
         commit.emit(&mut to);
@@ -173,7 +173,7 @@ proptest! {
 
     #[test]
     fn parsing_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let _ = Seen::parse(&bytes);
+        let _ = AggregatorInput::parse(&bytes);
         let _ = Armed::parse(&mut Reader::new(&bytes));
         let _ = AggCommit::parse(&mut Reader::new(&bytes));
     }
@@ -188,10 +188,10 @@ proptest! {
         let mut bytes = emit_seen(&envelope(), &seen);
         let len = bytes.len();
         bytes[at.index(len)] = value;
-        let _ = Seen::parse(&bytes);
+        let _ = AggregatorInput::parse(&bytes);
         bytes = emit_seen(&envelope(), &seen);
         bytes.truncate(cut.index(len));
-        prop_assert!(Seen::parse(&bytes).is_err());
+        prop_assert!(AggregatorInput::parse(&bytes).is_err());
     }
 }
 
@@ -221,25 +221,25 @@ fn emit(kind: u8, write: impl FnOnce(&mut Writer)) -> Vec<u8> {
     to.finish()
 }
 
-fn emit_seen(envelope: &Envelope, seen: &Seen) -> Vec<u8> {
+fn emit_seen(envelope: &Envelope, seen: &AggregatorInput) -> Vec<u8> {
     match seen {
-        Seen::Append(head) => {
+        AggregatorInput::Append(head) => {
             let mut to = envelope.emit(kind::APPEND);
             head.emit(&mut to);
             to.finish()
         }
-        Seen::AppendAck(ack) => {
+        AggregatorInput::AppendAck(ack) => {
             let mut to = envelope.emit(kind::APPEND_ACK);
             ack.emit(&mut to);
             to.finish()
         }
-        Seen::Arm(arm) => {
+        AggregatorInput::Arm(arm) => {
             let mut to = envelope.emit(kind::ARM);
             arm.emit(&mut to);
             to.finish()
         }
         // A heartbeat.
-        Seen::Other => envelope.emit(3).finish(),
+        AggregatorInput::Other => envelope.emit(3).finish(),
     }
 }
 
@@ -262,7 +262,7 @@ fn any_envelope() -> impl Strategy<Value = Envelope> {
 fn any_commit() -> impl Strategy<Value = AggCommit> {
     let number = || 0..NUMBER_MAX;
     let figures = (1..=NodeId::MAX, any::<u32>(), number(), number()).prop_map(
-        |(node, incarnation, matched, applied)| Figures {
+        |(node, incarnation, matched, applied)| MemberProgress {
             tag: !matched,
             id: MemberId::new(NodeId(node), Incarnation(incarnation)),
             matched,
@@ -283,7 +283,7 @@ fn any_commit() -> impl Strategy<Value = AggCommit> {
         })
 }
 
-fn any_seen() -> impl Strategy<Value = Seen> {
+fn any_seen() -> impl Strategy<Value = AggregatorInput> {
     let number = || 0..NUMBER_MAX;
     let append = (
         1..NUMBER_MAX,
@@ -296,7 +296,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
         .prop_map(|(prev, prev_term, commit, persisted, arm, count)| {
             let entries_term = prev_term + 1;
             let count = count >> 8;
-            Seen::Append(AppendHead {
+            AggregatorInput::Append(AppendHead {
                 prev,
                 prev_term,
                 commit,
@@ -330,7 +330,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
             let clock = if arm == 0 { matched } else { 0 };
             let version = 7;
             let of_copy = heartbeat && matched > applied;
-            Seen::AppendAck(AppendAck {
+            AggregatorInput::AppendAck(AppendAck {
                 tag: arm.rotate_left(7),
                 matched,
                 applied,
@@ -375,7 +375,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                             address: Address::v4(Ipv4Addr::from_bits(ip), port),
                         },
                     );
-            Seen::Arm(Arm {
+            AggregatorInput::Arm(Arm {
                 request,
                 epoch,
                 first,
@@ -384,5 +384,5 @@ fn any_seen() -> impl Strategy<Value = Seen> {
             })
         },
     );
-    prop_oneof![append, ack, arm, Just(Seen::Other)]
+    prop_oneof![append, ack, arm, Just(AggregatorInput::Other)]
 }

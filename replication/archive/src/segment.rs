@@ -234,7 +234,7 @@ impl SegmentFile {
         for index in self.first..=self.last {
             let record = StoredRecord::parse(&mut rest).ok_or_else(truncated)?;
             let invalid = |error: StorageError| self.damaged(error.detail());
-            records.push(LogRecord::of_stored(Instant::ZERO, index, record).map_err(invalid)?);
+            records.push(LogRecord::from_stored(Instant::ZERO, index, record).map_err(invalid)?);
         }
         if rest.has_remaining() {
             return Err(self.damaged("it has data after its last entry"));

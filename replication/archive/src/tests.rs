@@ -653,7 +653,7 @@ proptest! {
 #[test]
 fn the_snapshot_that_a_cluster_was_restored_from_is_no_base() {
     let mut fixture = Fixture::new();
-    fixture.cluster = ClusterId::of_origin(7);
+    fixture.cluster = ClusterId::from_origin(7);
     fixture.write_log();
 
     assert!(matches!(

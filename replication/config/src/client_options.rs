@@ -236,7 +236,7 @@ impl ClientOptions {
 
     /// The initial contacts. Their epoch is 0, so any reported membership supersedes them.
     fn contacts(&self) -> Contacts {
-        let group_stays = self.frontend != Frontend::Nodes;
+        let has_frontend = self.frontend != Frontend::Nodes;
         let group = match &self.group {
             Group::Multicast { address, .. } => Receivers::Multicast(*address),
             Group::Unicast { members } => Receivers::Unicast(members.clone()),
@@ -246,7 +246,7 @@ impl ClientOptions {
             epoch: 0,
             nodes: self.nodes.clone(),
             group,
-            group_stays,
+            has_frontend,
         }
     }
 
@@ -271,7 +271,7 @@ impl ClientOptions {
         let (nonce_seed, seal_len) = match self.keys {
             KeySource::Insecure => (None, 0),
             _ => (
-                Some(hovercraft_platform::entropy::draw()),
+                Some(hovercraft_platform::entropy::random_u64()),
                 r2p2::wire::SEAL_LEN,
             ),
         };

@@ -62,7 +62,7 @@ impl LocalPorts {
     /// # Errors
     /// If no port is free, or sockets can't be opened.
     pub fn free(nodes: usize) -> io::Result<Self> {
-        let random = entropy::draw();
+        let random = entropy::random_u64();
         // Try each port only once per process, so that its groups never share one.
         let start = *FREE_START.get_or_init(|| (random % u64::from(CANDIDATES)) as u16);
         let next = || loop {
@@ -92,7 +92,7 @@ impl LocalPorts {
     /// Switches to random multicast addresses, which no other cluster is likely to use.
     #[must_use]
     pub fn with_own_groups(self) -> Self {
-        let groups = random_groups(entropy::draw(), self.groups.map(|group| group.port()));
+        let groups = random_groups(entropy::random_u64(), self.groups.map(|group| group.port()));
         Self { groups, ..self }
     }
 

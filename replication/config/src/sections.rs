@@ -108,7 +108,7 @@ impl LimitsSection {
                 // Every entry has a size, so `after_bytes` bounds their number too.
                 after_entries: u64::MAX,
                 hold_bytes_max: self.log_bytes_max.saturating_mul(4),
-                journal_kept_min: SEGMENT_BYTES as usize,
+                wal_retained_min: SEGMENT_BYTES as usize,
                 ..default.snapshots
             },
             ..default
@@ -168,7 +168,7 @@ impl LimitsSection {
         let Limits {
             retention,
             unordered,
-            held,
+            pending_appends: held,
             reassembly_bytes_max,
             snapshots,
             ..

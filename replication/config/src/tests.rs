@@ -212,7 +212,7 @@ fn an_invalid_value_is_reported_with_its_line() {
 fn errors_in_a_file_name_its_path() {
     let path = std::env::temp_dir().join(format!(
         "hovercraft-config-{:016x}.toml",
-        hovercraft_platform::entropy::draw()
+        hovercraft_platform::entropy::random_u64()
     ));
     let error = ClusterConfig::load(&path).unwrap_err().to_string();
     assert!(

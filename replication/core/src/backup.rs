@@ -106,7 +106,7 @@ pub enum RestoreRefusal {
     /// The backup was written by an incompatible version.
     Version,
     /// The node is not one of the initial members.
-    NoMember,
+    NotMember,
 }
 
 impl Restored {
@@ -130,7 +130,7 @@ impl Restored {
         };
         let (meta, membership, known_in) = for_new_group(meta, &|old| old.for_new_group(nodes()))
             .ok_or(RestoreRefusal::Version)?;
-        let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NoMember)?;
+        let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NotMember)?;
 
         guard!("restore-below-known-term", known_in > info.term);
         Ok(Self {

@@ -7,7 +7,7 @@ use r2p2::reassembly::ReassemblyLimits;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
-pub use crate::id::Program;
+pub use crate::id::BuildInfo;
 use crate::id::{GroupId, LogIndex, MemberId, NodeId};
 use crate::log::Retention;
 use crate::log::settings::Settings;
@@ -246,7 +246,7 @@ pub struct SnapshotLimits {
     /// eighth of this, because the tables need the rest of the disk.
     pub unsaved_wal_max: u64,
     /// Minimum WAL bytes retained for followers after a checkpoint.
-    pub journal_kept_min: usize,
+    pub wal_retained_min: usize,
     /// Maximum congestion window of a snapshot transfer, in chunks requested but not yet stored.
     pub chunks_in_flight_max: usize,
     /// Maximum concurrent chunk reads for peers. Excess requests are dropped and retried.
@@ -290,7 +290,7 @@ impl SnapshotLimits {
                 disk.checkpoint_bytes_max().max(1),
             ),
             unsaved_wal_max: self.unsaved_wal_max.min(2 * disk.snapshot_bytes_max()),
-            journal_kept_min: at_most(self.journal_kept_min, disk.retained_max()),
+            wal_retained_min: at_most(self.wal_retained_min, disk.retained_max()),
             ..self
         }
     }
@@ -313,7 +313,7 @@ impl Default for SnapshotLimits {
             after_entries: 8_000_000,
             checkpoint_bytes_max: usize::MAX,
             unsaved_wal_max: u64::MAX,
-            journal_kept_min: 0,
+            wal_retained_min: 0,
             chunks_in_flight_max: 1024,
             reads_in_flight_max: 2048,
             keep_after_use: Duration::from_secs(30),
@@ -345,7 +345,7 @@ pub struct Limits {
     /// Maximum entries per Raft proposal.
     pub batch_entries_max: usize,
     /// Maximum entries in flight to a follower during catch-up or retransmission. They must fit in
-    /// its reorder buffer ([`Self::held`]).
+    /// its reorder buffer ([`Self::pending_appends`]).
     pub catch_up_entries_max: u64,
     /// Maximum UDP payload between nodes: 1,472 bytes on Ethernet, more on loopback.
     pub packet_max: usize,
@@ -364,9 +364,9 @@ pub struct Limits {
     /// Limits on fetching missing bodies.
     pub fetch: FetchLimits,
     /// Limits on a follower's reorder buffer.
-    pub held: PendingAppendLimits,
+    pub pending_appends: PendingAppendLimits,
     /// Limits on deduplicating sessionless requests.
-    pub plain: SessionlessDedupLimits,
+    pub sessionless: SessionlessDedupLimits,
     /// Limits on snapshots.
     pub snapshots: SnapshotLimits,
 }
@@ -391,8 +391,8 @@ impl Default for Limits {
             unordered: UnorderedLimits::default(),
             retention: Retention::default(),
             fetch: FetchLimits::default(),
-            held: PendingAppendLimits::default(),
-            plain: SessionlessDedupLimits::default(),
+            pending_appends: PendingAppendLimits::default(),
+            sessionless: SessionlessDedupLimits::default(),
             snapshots: SnapshotLimits::default(),
         }
     }
@@ -408,7 +408,7 @@ impl Limits {
             (&mut self.retention.bytes_max, 16),
             (&mut self.unordered.bytes_max, 16),
             (&mut self.window_bytes_max, 32),
-            (&mut self.held.bytes_max, 32),
+            (&mut self.pending_appends.bytes_max, 32),
             (&mut self.reassembly_bytes_max, 64),
         ] {
             *limit = (*limit).min((memory / divisor).max(floor));
@@ -490,8 +490,8 @@ impl NodeConfig {
         }
     }
 
-    pub(crate) fn program(&self) -> Program {
-        Program {
+    pub(crate) fn program(&self) -> BuildInfo {
+        BuildInfo {
             version: self.service.version(),
             build: self.build,
         }

@@ -45,7 +45,7 @@ impl Queueing {
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
         match path.observe(now, round_trip) {
             Some(excess) => Self::Standing(excess),
-            None if path.has_waited() => Self::Begun,
+            None if path.is_queueing() => Self::Begun,
             None => Self::None,
         }
     }
@@ -85,7 +85,7 @@ impl Flow {
     }
 
     /// Bytes that may still be sent. The last message may overshoot.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn available(&self) -> usize {
         self.size().saturating_sub(self.in_flight)
     }
 
@@ -220,7 +220,7 @@ mod tests {
     fn a_full_window_doubles_up_to_its_limit() {
         let mut flow = Flow::new(5 * INITIAL);
         let sizes = [(); 3].map(|()| {
-            let len = flow.room();
+            let len = flow.available();
             flow.sent(Instant::ZERO, len);
             flow.arrived(Instant::ZERO, Instant::ZERO, len, Queueing::None);
             flow.size() / INITIAL

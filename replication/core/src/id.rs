@@ -9,14 +9,14 @@ pub use hovercraft_multicast::id::{
 
 /// Identifies the binary that a node runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Program {
+pub struct BuildInfo {
     /// The service version it implements.
     pub version: u32,
     /// See [`NodeConfig::build`](crate::NodeConfig::build).
     pub build: u64,
 }
 
-impl fmt::Display for Program {
+impl fmt::Display for BuildInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "version {} (build {:016x})", self.version, self.build)
     }

@@ -113,7 +113,7 @@ mutations! {
         "A node starts even though a corrupt batch may have changed its vote";
     RecordUnchecked "record-unchecked" "docs/internals/protocol/restart.md"
         "A node does not verify the checksums of WAL records";
-    LoadedJournalUnsynced "loaded-journal-unsynced" "docs/internals/protocol/restart.md"
+    LoadedWalUnsynced "loaded-wal-unsynced" "docs/internals/protocol/restart.md"
         "Startup relies on batches that a killed process never synced";
     SnapshotRenamedUnsynced "snapshot-renamed-unsynced" "docs/internals/protocol/restart.md"
         "A snapshot file is renamed into place without being synced";
@@ -143,9 +143,9 @@ mutations! {
         "The router picks a worker for each packet of a request separately";
 
     // Messages from unknown addresses.
-    AggregatorCountsStrangers "aggregator-counts-strangers" "docs/internals/protocol/aggregator.md"
+    AggregatorCountsNonMembers "aggregator-counts-non-members" "docs/internals/protocol/aggregator.md"
         "The aggregator accepts acknowledgements from any address";
-    GatewayBelievesStrangers "gateway-believes-strangers" "docs/internals/protocol/flow-control.md"
+    GatewayTrustsNonMembers "gateway-trusts-non-members" "docs/internals/protocol/flow-control.md"
         "The gateway accepts feedback from any address";
 
     // Snapshots.
@@ -153,7 +153,7 @@ mutations! {
         "A snapshot includes sessionless writes from later entries";
     RestoredSettingsIgnored "restored-settings-ignored" "docs/internals/protocol/upgrades.md#settings"
         "A replica keeps using its old settings after restoring a snapshot";
-    JournalKeptInMemory "journal-kept-in-memory" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
+    WalKeptInMemory "wal-kept-in-memory" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
         "A restarted node keeps its entire WAL in memory";
     TablesNameUnsynced "tables-name-unsynced" "docs/internals/protocol/snapshots.md#tables"
         "A node does not sync the directory entries of new tables and their label";

@@ -85,7 +85,7 @@ fn measure(directory: &Path, body: usize) {
         config,
         |_, _| Class::Write,
         stored,
-        &mut store.journal(),
+        &mut store.wal(),
     )
     .expect("the stored log is valid");
     let checked = clock.now();

@@ -9,7 +9,7 @@ use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::snapshot::SnapshotStore;
-use hovercraft_core::storage::{Identity, Journal, Persist, Storage, Stored, StoredRecord};
+use hovercraft_core::storage::{Identity, Persist, Storage, Stored, StoredRecord, Wal};
 
 use hovercraft_platform::entropy;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -26,7 +26,7 @@ struct TempStore(PathBuf);
 impl TempStore {
     fn new() -> Self {
         install();
-        Self(std::env::temp_dir().join(format!("hovercraft-store-{:016x}", entropy::draw())))
+        Self(std::env::temp_dir().join(format!("hovercraft-store-{:016x}", entropy::random_u64())))
     }
 
     fn load(
@@ -168,7 +168,7 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
 
     let directory = TempStore::new();
     let (mut store, _) = directory.load(Safety::Written, 4096).unwrap();
-    let mut journal = store.journal();
+    let mut wal = store.wal();
     let written = AtomicU64::new(1);
 
     std::thread::scope(|scope| {
@@ -185,9 +185,9 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
             }
         });
         while !writer.is_finished() {
-            journal.scrub().unwrap();
+            wal.scrub().unwrap();
             let n = written.load(Ordering::Relaxed);
-            let records = journal.read(n, usize::MAX).unwrap();
+            let records = wal.read(n, usize::MAX).unwrap();
             assert!(records.iter().all(|record| record.term == n));
         }
     });

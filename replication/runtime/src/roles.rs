@@ -19,7 +19,7 @@ pub fn run_gateway(
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
     shell::start(
-        Gateway::new(config, entropy::draw()),
+        Gateway::new(config, entropy::random_u64()),
         Clock::new(),
         socket,
         Vec::new(),
@@ -34,7 +34,7 @@ pub fn run_router(
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
     shell::start(
-        Router::new(config, entropy::draw()),
+        Router::new(config, entropy::random_u64()),
         Clock::new(),
         socket,
         Vec::new(),
@@ -49,6 +49,6 @@ pub fn run_aggregator(
     joined: Vec<UdpSocket>,
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
-    let core = Aggregator::new(AggregatorConfig::new(entropy::draw(), groups));
+    let core = Aggregator::new(AggregatorConfig::new(entropy::random_u64(), groups));
     shell::start(core, Clock::new(), socket, joined, options)
 }

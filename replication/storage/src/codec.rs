@@ -20,7 +20,7 @@ use std::borrow::Cow;
 use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::config::Program;
+use hovercraft_core::config::BuildInfo;
 use hovercraft_core::id::{LogIndex, MemberId};
 use hovercraft_core::message::{NUMBER_MAX, StateHash};
 use hovercraft_core::storage::hashes::{ConfirmedHashes, Outcome};
@@ -256,7 +256,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
     for _ in 0..from.try_get_u16().ok()? {
         let index = from.try_get_u64().ok()?;
         let replies = from.try_get_u64().ok()?;
-        let program = Program {
+        let program = BuildInfo {
             version: from.try_get_u32().ok()?,
             build: from.try_get_u64().ok()?,
         };
@@ -373,7 +373,7 @@ pub(super) mod tests {
                 replies,
                 state,
                 is_of_tables: build % 2 == 1,
-                program: Program { version, build },
+                program: BuildInfo { version, build },
             },
         );
         let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);

@@ -68,7 +68,7 @@ const VOLUME_NAMES: [&str; 8] = [
 pub const STALE_STORE: &str = "old-copy-of-incarnation-";
 
 /// Whether this name can appear in a directory that is otherwise unused.
-pub fn is_of_volume(name: &str) -> bool {
+pub fn is_volume_metadata(name: &str) -> bool {
     name.starts_with('.') || name.starts_with(STALE_STORE) || VOLUME_NAMES.contains(&name)
 }
 
@@ -78,7 +78,7 @@ pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError>
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         names => names.map_err(io_error)?,
     };
-    names.retain(|name| !is_of_volume(name));
+    names.retain(|name| !is_volume_metadata(name));
     Ok(names)
 }
 
@@ -126,10 +126,10 @@ mod tests {
     #[test]
     fn the_usual_contents_of_a_volume_do_not_count() {
         for name in ["lost+found", ".snapshot", ".Trash-0", "@eaDir"] {
-            assert!(is_of_volume(name), "{name}");
+            assert!(is_volume_metadata(name), "{name}");
         }
         for name in ["registers", "segment-0000000001", "thesis.txt", "lost"] {
-            assert!(!is_of_volume(name), "{name}");
+            assert!(!is_volume_metadata(name), "{name}");
         }
     }
 

@@ -51,13 +51,13 @@ pub mod tables;
 mod task;
 
 pub use config::{SEGMENT_BYTES, StoreConfig};
-pub use reader::DiskJournal;
+pub use reader::DiskWal;
 pub use safety::Safety;
 pub use store::DiskStorage;
 
 /// The name and version of each file format that this build writes.
 pub const LAYOUTS: [(&str, u16); 3] = [
     ("identity", identity::VERSION),
-    ("journal", record::VERSION),
+    ("WAL", record::VERSION),
     ("snapshot file", snapshot_store::format::VERSION),
 ];

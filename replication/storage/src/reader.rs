@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use hovercraft_core::file_system::Files;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::ENTRY_LEN;
-use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
-use hovercraft_core::storage::{HardState, Journal, Persist, StorageError, StoredRecord};
+use hovercraft_core::storage::wal::SCRUB_STEP_BYTES;
+use hovercraft_core::storage::{HardState, Persist, StorageError, StoredRecord, Wal};
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
@@ -23,7 +23,7 @@ const SPANS_MAX: usize = 128;
 
 /// Reads the WAL of a [`DiskStorage`](super::DiskStorage) from any thread.
 #[derive(Debug)]
-pub struct DiskJournal {
+pub struct DiskWal {
     files: Files,
     path: PathBuf,
     index: Index,
@@ -81,7 +81,7 @@ impl Gathered {
     }
 }
 
-impl DiskJournal {
+impl DiskWal {
     pub(super) fn new(files: Files, path: PathBuf, index: Index) -> Self {
         Self {
             files,
@@ -242,7 +242,7 @@ impl DiskJournal {
     }
 }
 
-impl Journal for DiskJournal {
+impl Wal for DiskWal {
     fn read(
         &mut self,
         first: LogIndex,

@@ -233,7 +233,7 @@ impl Admission {
     ///
     /// # Errors
     /// Fails if the gateway had capacity for the request.
-    pub fn needed_to_refuse(in_flight: usize, limit: usize, sent: &[Bytes]) -> Result {
+    pub fn check_rejection(in_flight: usize, limit: usize, sent: &[Bytes]) -> Result {
         let is_drop = |packet: &Bytes| has_kind(packet, MessageType::Drop);
         if in_flight < limit && sent.iter().any(is_drop) {
             return Err(Violation::RefusedNeedlessly { in_flight, limit });
@@ -474,14 +474,14 @@ mod tests {
 
     #[test]
     fn a_needless_refusal_and_an_ignored_request_are_found() {
-        assert_eq!(Admission::needed_to_refuse(2, 2, &[write_drop(1)]), Ok(()));
-        assert_eq!(Admission::needed_to_refuse(1, 2, &request(0, 5)), Ok(()));
+        assert_eq!(Admission::check_rejection(2, 2, &[write_drop(1)]), Ok(()));
+        assert_eq!(Admission::check_rejection(1, 2, &request(0, 5)), Ok(()));
         let needless = Violation::RefusedNeedlessly {
             in_flight: 1,
             limit: 2,
         };
         assert_eq!(
-            Admission::needed_to_refuse(1, 2, &[write_drop(1)]),
+            Admission::check_rejection(1, 2, &[write_drop(1)]),
             Err(needless)
         );
         let ignored = records().check(at(0), 2, CLIENT, false, &request(0, 5)[0], &[]);

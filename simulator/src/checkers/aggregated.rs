@@ -233,7 +233,7 @@ impl Aggregated {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::message::{AppendAck, ArmMember, Figures};
+    use hovercraft_core::message::{AppendAck, ArmMember, MemberProgress};
     use hovercraft_core::{GroupId, Incarnation};
 
     use super::super::samples::{M1, M2, M3, N1, group, with_joining};
@@ -302,7 +302,7 @@ mod tests {
         commit: LogIndex,
         of: &[(MemberId, LogIndex)],
     ) -> Result {
-        let figures = |&(id, matched): &(MemberId, LogIndex)| Figures {
+        let figures = |&(id, matched): &(MemberId, LogIndex)| MemberProgress {
             id,
             matched,
             applied: 0,

@@ -23,7 +23,7 @@ use r2p2::{Instant, invariant};
 use super::bundled::Place;
 use super::session_model::SessionModel;
 use super::violation::{Result, Violation};
-use crate::probe::{Action, Made};
+use crate::probe::{Action, RecordedCall};
 
 /// The lease duration passed to `earlier_leases_end`. It lies between the values that simulated
 /// operators use for `timing.lease_wait_s`.
@@ -38,7 +38,7 @@ pub(crate) struct Execution<'a> {
     pub(crate) effect: Effect,
     /// Whether an operator has skipped the entry's timers and callbacks.
     pub(crate) skips_callbacks: bool,
-    pub(crate) calls: &'a [Made],
+    pub(crate) calls: &'a [RecordedCall],
     /// The applier after this execution.
     pub(crate) applier: &'a Applier,
     pub(crate) apply_report: ApplyReport,
@@ -198,7 +198,7 @@ impl Calls {
     /// Checks a call's context, and records the timers and events it produced.
     fn check_call(
         &mut self,
-        made: &Made,
+        made: &RecordedCall,
         execution: &Execution<'_>,
         sessions: &SessionModel,
     ) -> Holds {
@@ -233,7 +233,7 @@ impl Calls {
 
     /// Checks that a mutating call has a unique token and seed. A parallel service receives these
     /// only inside its partitions, where the swarm's services check them.
-    fn check_token(&mut self, made: &Made, execution: &Execution<'_>) -> Holds {
+    fn check_token(&mut self, made: &RecordedCall, execution: &Execution<'_>) -> Holds {
         let context = &made.call.context;
         if self.began.is_some() {
             let first_token = execution.applier.settings().timeline.first_token();
@@ -356,7 +356,7 @@ impl Calls {
 }
 
 /// Returns whether `calls` is a permutation of `expected`, which must have no duplicates.
-fn are_calls(calls: &[Made], expected: &[Action]) -> bool {
+fn are_calls(calls: &[RecordedCall], expected: &[Action]) -> bool {
     calls.len() == expected.len()
         && expected
             .iter()

@@ -177,7 +177,7 @@ mod tests {
         let joint = next(&next(&with_joining(2, 3)));
         assert_eq!(check(0, 5, 3, &two, &learning), Ok(()));
         assert_eq!(check(6, 6, 3, &learning, &joint), Ok(()));
-        let three = joint.settled().unwrap();
+        let three = joint.leave_joint().unwrap();
         assert_eq!(check(8, 8, 3, &joint, &three), Ok(()));
         assert_eq!(
             check(8, 8, 3, &three, &three.without(M2.node()).unwrap()),

@@ -83,19 +83,20 @@ mod tests {
     fn a_command_accounts_for_one_cluster() {
         let mut clusters = Clusters::default();
         let node = NodeId(1);
-        let origin = ClusterId::of_origin(1);
+        let origin = ClusterId::from_origin(1);
         clusters.command();
         assert_eq!(
-            [origin, origin.drawn(1)].map(|id| clusters.founds(node, id)),
+            [origin, origin.complete_with(1)].map(|id| clusters.founds(node, id)),
             [Ok(true), Ok(false)]
         );
         assert_eq!(
-            [origin, origin.drawn(1), origin.drawn(1)].map(|id| clusters.commits(node, id)),
+            [origin, origin.complete_with(1), origin.complete_with(1)]
+                .map(|id| clusters.commits(node, id)),
             [Ok(()), Ok(()), Ok(())]
         );
-        assert!(clusters.commits(node, origin.drawn(2)).is_err());
+        assert!(clusters.commits(node, origin.complete_with(2)).is_err());
         assert!(
-            [ClusterId::of_origin(2), ClusterId::UNKNOWN]
+            [ClusterId::from_origin(2), ClusterId::UNKNOWN]
                 .iter()
                 .all(|id| clusters.founds(node, *id).is_err())
         );

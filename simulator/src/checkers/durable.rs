@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::LogIndex;
-use hovercraft_core::storage::{Journal, MemoryJournal, PeerStorage, Persist, Stored};
+use hovercraft_core::storage::{MemoryWal, PeerStorage, Persist, Stored, Wal};
 
 /// Maximum size of one WAL read.
 const BYTES_MAX: usize = 1 << 20;
@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 1 << 20;
 pub struct Acknowledged {
     stored: Stored,
     /// The expected log records; `stored` has only their terms.
-    journal: MemoryJournal,
+    wal: MemoryWal,
     /// Batches written but not yet reported as durable.
     pending: VecDeque<Persist>,
     lost: BTreeSet<LogIndex>,
@@ -47,7 +47,7 @@ impl Acknowledged {
     pub fn repairs(&mut self) -> Vec<Persist> {
         let repair = |&first| {
             let records = self
-                .journal
+                .wal
                 .read(first, 0)
                 .expect("reading an in-memory WAL cannot fail");
             Persist {
@@ -110,30 +110,30 @@ impl Acknowledged {
     pub fn loaded(
         &mut self,
         found: &Stored,
-        journal: &mut dyn Journal,
+        wal: &mut dyn Wal,
         is_damaged: bool,
     ) -> Result<(), String> {
         self.crashed_after(found.number);
         if std::mem::take(&mut self.may_be_shorter) && found.number < self.stored.number {
             self.stored = found.clone();
-            self.journal.truncate(found.log.last() + 1);
+            self.wal.truncate(found.log.last() + 1);
         }
 
         if is_damaged {
             self.stored.peers = found.peers.clone();
             self.stored.hashes = found.hashes.clone();
-            self.find_lost(journal);
+            self.find_lost(wal);
         }
-        self.check(found, journal)
+        self.check(found, wal)
     }
 
-    fn find_lost(&mut self, journal: &mut dyn Journal) {
+    fn find_lost(&mut self, wal: &mut dyn Wal) {
         self.lost.clear();
 
         let log = &self.stored.log;
         let mut next = log.base().0 + 1;
         while next <= log.last() {
-            let records = journal.read(next, BYTES_MAX).into_iter().flatten();
+            let records = wal.read(next, BYTES_MAX).into_iter().flatten();
             let intact = records
                 .zip(next..)
                 .take_while(|(record, index)| log.term_at(*index) == Some(record.term))
@@ -149,7 +149,7 @@ impl Acknowledged {
     ///
     /// # Errors
     /// Describes what was lost or changed.
-    pub fn check(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
+    pub fn check(&mut self, found: &Stored, wal: &mut dyn Wal) -> Result<(), String> {
         if *found != self.stored {
             return Err(format!(
                 "it loaded {}, but {} was durable",
@@ -165,7 +165,7 @@ impl Acknowledged {
                 continue;
             }
             next += self
-                .check_read(journal, next, BYTES_MAX)?
+                .check_read(wal, next, BYTES_MAX)?
                 .map_err(|why| format!("entry {next} cannot be read: {why}"))?;
         }
         Ok(())
@@ -177,11 +177,11 @@ impl Acknowledged {
     /// Fails if the read returns a record that was never written.
     pub fn check_read(
         &mut self,
-        journal: &mut dyn Journal,
+        wal: &mut dyn Wal,
         first: LogIndex,
         bytes_max: usize,
     ) -> Result<Result<u64, String>, String> {
-        let mut records = match journal.read(first, bytes_max) {
+        let mut records = match wal.read(first, bytes_max) {
             Ok(records) if records.is_empty() => return Ok(Err("it is missing".to_owned())),
             Ok(records) => records,
             Err(error) => return Ok(Err(error.detail())),
@@ -192,7 +192,7 @@ impl Acknowledged {
             records.truncate((lost - first) as usize);
         }
 
-        let written = self.journal.read(first, BYTES_MAX);
+        let written = self.wal.read(first, BYTES_MAX);
         if !written.is_ok_and(|written| written.starts_with(&records)) {
             return Err(format!(
                 "the records read from entry {first} on differ from those written"
@@ -220,7 +220,7 @@ impl Acknowledged {
 
         if let Some(compacted) = batch.compacted {
             stored.log.compact(compacted);
-            self.journal.put_compacted(compacted);
+            self.wal.put_compacted(compacted);
             self.lost
                 .retain(|lost| (stored.log.base().0 + 1..=stored.log.last()).contains(lost));
         }
@@ -229,7 +229,7 @@ impl Acknowledged {
         if is_truncation {
             stored.log.truncate(batch.first);
             stored.hashes.remove_from(batch.first);
-            self.journal.truncate(batch.first);
+            self.wal.truncate(batch.first);
             self.lost.retain(|lost| *lost < batch.first);
         }
 
@@ -241,7 +241,7 @@ impl Acknowledged {
             self.lost.retain(|lost| *lost < index);
             stored.hashes.remove_from(index);
             stored.log.put(index, [record.term]);
-            self.journal.put_record(index, record);
+            self.wal.put_record(index, record);
         }
     }
 }
@@ -298,7 +298,7 @@ mod tests {
     fn a_load_returns_the_safe_batches_and_a_prefix_of_the_others() {
         let accepts = |mut found: Acknowledged| {
             after(2, 2, b"a")
-                .loaded(&found.stored, &mut found.journal, false)
+                .loaded(&found.stored, &mut found.wal, false)
                 .is_ok()
         };
         assert_eq!(

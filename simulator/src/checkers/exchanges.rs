@@ -108,7 +108,7 @@ fn progress(node: &Node) -> u64 {
         + counters.snapshot_chunks_received
         + counters.direct_reads_received
         + counters.bodies_fetched
-        + counters.bodies_of_forward_ids_given_up
+        + counters.forwarded_bodies_abandoned
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_a_store_that_is_no_stale_store_continues_an_identity() {
-        let cluster = ClusterId::of_origin(1);
+        let cluster = ClusterId::from_origin(1);
         let identity = Identity {
             group: GroupId(1),
             member: M2,

@@ -174,7 +174,7 @@ use r2p2::{Address, DigestKey};
 
 pub use violation::{Operation, Result, Violation};
 
-use crate::probe::{Made, Probe};
+use crate::probe::{Probe, RecordedCall};
 
 /// Classifies a request as a read or a write, given the active version.
 pub type Classifier = fn(u32, &[u8]) -> Class;
@@ -182,7 +182,7 @@ pub type Classifier = fn(u32, &[u8]) -> Class;
 /// All checkers of a world.
 #[derive(Debug)]
 pub struct Checkers {
-    are_on: bool,
+    is_enabled: bool,
     mode: Mode,
     limits: Limits,
     is_durable: bool,
@@ -242,7 +242,7 @@ impl Checkers {
         classifiers: Vec<(u32, Classifier)>,
     ) -> Self {
         Self {
-            are_on: true,
+            is_enabled: true,
             mode: config.mode,
             limits: config.limits,
             is_durable: config.durable,
@@ -263,7 +263,7 @@ impl Checkers {
             same_log: same_log::SameLog::default(),
             read_only: read_only::ReadOnly::default(),
             same_state: same_state::SameState::default(),
-            snapshots: snapshots::Snapshots::new(config.limits.plain),
+            snapshots: snapshots::Snapshots::new(config.limits.sessionless),
             replier_queue: replier_queue::ReplierQueue::default(),
             at_most_once: at_most_once::AtMostOnce::default(),
             fence: fence::Fence::default(),
@@ -271,7 +271,7 @@ impl Checkers {
             session_model: session_model::SessionModel::default(),
             calls: calls::Calls::default(),
             // The checker halves these limits to allow for clock drift and different arrival times.
-            plain_once: plain_once::PlainOnce::new(config.limits.plain),
+            plain_once: plain_once::PlainOnce::new(config.limits.sessionless),
             log_time: log_time::LogTime::default(),
             same_reply: same_reply::SameReply::default(),
             aggregated: aggregated::Aggregated::default(),
@@ -284,8 +284,8 @@ impl Checkers {
     }
 
     /// Turns the checkers on or off. It's up to the world to skip them while they are off.
-    pub(crate) fn switched(self, are_on: bool) -> Self {
-        Self { are_on, ..self }
+    pub(crate) fn with_enabled(self, is_enabled: bool) -> Self {
+        Self { is_enabled, ..self }
     }
 
     pub(crate) fn with_probe(self, probe: Probe) -> Self {
@@ -304,8 +304,8 @@ impl Checkers {
         self.probe
     }
 
-    pub(crate) fn are_on(&self) -> bool {
-        self.are_on
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Records that a new process starts as `member`.
@@ -353,7 +353,7 @@ impl Checkers {
         }
     }
 
-    pub(crate) fn gives_work(&self, node: &Node) -> Result {
+    pub(crate) fn dispatches_work(&self, node: &Node) -> Result {
         if node.diverged_at().is_some() {
             return self.same_state.check_diverged_work(node.me().node());
         }
@@ -393,7 +393,7 @@ impl Checkers {
 
     /// Records that an operator resolved a hash mismatch by telling `node` to adopt its leader's
     /// state.
-    pub(crate) fn defers(&mut self, node: NodeId) {
+    pub(crate) fn adopts_leader_state(&mut self, node: NodeId) {
         self.same_state.adopting.insert(node);
     }
 
@@ -576,7 +576,7 @@ impl Checkers {
 
     /// Records a packet that a client sends.
     pub fn client_sends(&mut self, from: Address, packet: &Bytes) {
-        if self.are_on {
+        if self.is_enabled {
             self.stated.sends(from, packet);
         }
     }
@@ -805,7 +805,7 @@ impl Checkers {
         &mut self,
         node: &Node,
         (operation, effect): (&Committed, Effect),
-        calls: &[Made],
+        calls: &[RecordedCall],
         applier: &mut Applier,
     ) -> Result {
         // Without a log, each process has its own entries.

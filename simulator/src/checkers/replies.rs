@@ -20,7 +20,7 @@ use r2p2::{Address, invariant};
 
 use super::violation::{Result, Violation};
 use crate::bundles;
-use crate::probe::{Action, CallResult, Made};
+use crate::probe::{Action, CallResult, RecordedCall};
 
 /// The error describes the violated rule.
 type Holds = std::result::Result<(), String>;
@@ -63,7 +63,7 @@ impl Contents {
 
     /// Returns the expected reply to a service call. Status and body are unknown if the call wasn't
     /// observed.
-    fn of_call(index: LogIndex, made: Option<&Made>) -> Self {
+    fn of_call(index: LogIndex, made: Option<&RecordedCall>) -> Self {
         let (status, body) = match made.map(|made| &made.done.answer) {
             Some(CallResult::Reply(body)) => (Some(None), Some(body)),
             Some(CallResult::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
@@ -146,7 +146,7 @@ impl Replies {
         &mut self,
         work: &Work,
         effect: Effect,
-        calls: Option<&[Made]>,
+        calls: Option<&[RecordedCall]>,
         applier: &Applier,
     ) -> Result {
         let checked = match work {
@@ -172,7 +172,7 @@ impl Replies {
         &mut self,
         operation: &Committed,
         effect: Effect,
-        calls: Option<&[Made]>,
+        calls: Option<&[RecordedCall]>,
         applier: &Applier,
     ) -> Holds {
         let Committed {
@@ -262,7 +262,12 @@ impl Replies {
     }
 
     /// Checks a direct read and records the reply it's owed.
-    fn read(&mut self, read: &DirectRead, calls: Option<&[Made]>, applier: &Applier) -> Holds {
+    fn read(
+        &mut self,
+        read: &DirectRead,
+        calls: Option<&[RecordedCall]>,
+        applier: &Applier,
+    ) -> Holds {
         let DirectRead {
             request,
             body,
@@ -386,9 +391,9 @@ impl Replies {
 fn call_of<'a>(
     request: &RequestHead,
     expected: Option<Action>,
-    calls: Option<&'a [Made]>,
+    calls: Option<&'a [RecordedCall]>,
     applier: &Applier,
-) -> std::result::Result<Option<&'a Made>, String> {
+) -> std::result::Result<Option<&'a RecordedCall>, String> {
     let Some(calls) = calls else { return Ok(None) };
 
     let mut requests = calls
@@ -403,7 +408,7 @@ fn call_of<'a>(
         "the service must receive exactly the executed requests"
     );
 
-    if let Some(Made { call, .. }) = made {
+    if let Some(RecordedCall { call, .. }) = made {
         let operates = request.operates || request.key == 0 && request.session.is_some();
         invariant!(
             call.context.is_operator() == operates,

@@ -49,7 +49,7 @@ impl Restored {
     }
 
     /// Stops following an original whose state was replaced or no longer results from the log.
-    pub fn lose_track(&mut self) {
+    pub fn stop_following(&mut self) {
         self.since = None;
         self.is_due = false;
     }

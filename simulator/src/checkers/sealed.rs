@@ -109,7 +109,7 @@ impl SealedPackets {
     }
 
     /// Records that a protector's key file has had `steps` rotation steps, three per secret.
-    pub fn has_keys_after(&mut self, protector: ProtectorId, steps: u32) {
+    pub fn set_rotation_steps(&mut self, protector: ProtectorId, steps: u32) {
         self.protectors[protector.0].steps = steps;
     }
 
@@ -118,7 +118,7 @@ impl SealedPackets {
     ///
     /// # Errors
     /// Fails if a key rotation locked the sender out too early.
-    pub fn lacks_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
+    pub fn check_unknown_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
         let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
         let Some(name) = PacketName::of(wire) else {
             return Ok(());

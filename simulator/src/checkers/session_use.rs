@@ -228,7 +228,7 @@ impl SessionUse {
     }
 
     /// Records that the application consumes an event.
-    pub fn took(&mut self, session: Option<u64>, event: &Event) {
+    pub fn event_consumed(&mut self, session: Option<u64>, event: &Event) {
         let count = match event {
             Event::Message { .. } => 1,
             Event::Missed { count } => *count,

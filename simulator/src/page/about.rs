@@ -15,7 +15,7 @@ pub struct About {
     /// The verdict as a sentence, shown at the end of a failed run that recorded no violation.
     pub verdict_text: String,
     /// The options generated from the seed.
-    pub draw: Vec<String>,
+    pub options: Vec<String>,
     /// The command that replays the run.
     pub command: String,
 }
@@ -28,7 +28,7 @@ impl About {
             seed: Some(report.seed),
             verdict: report.verdict.name().to_owned(),
             verdict_text: report.verdict.to_string(),
-            draw: simulation
+            options: simulation
                 .describe(case)
                 .lines()
                 .map(str::to_owned)

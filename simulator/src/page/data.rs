@@ -61,7 +61,7 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         };
     }
 
-    let left_out = recording.left_out();
+    let left_out = recording.evicted();
     let last = recording
         .datagrams()
         .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent))
@@ -72,10 +72,10 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         violation.map(|moment| json!({ "at": moments[moment]["at"], "moment": moment }));
     json!({
         "title": about.title,
-        "what": if is_clean { about.draw.join(" · ") } else { about.verdict_text.clone() },
+        "what": if is_clean { about.options.join(" · ") } else { about.verdict_text.clone() },
         "seed": about.seed.map_or_else(|| "none".to_owned(), |seed| seed.to_string()),
         "command": about.command,
-        "draw": about.draw,
+        "draw": about.options,
         "verdict": { "name": about.verdict, "text": about.verdict_text },
         "violation": violation,
         "end": recording.end.as_nanos(),

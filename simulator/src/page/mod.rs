@@ -113,7 +113,7 @@ mod tests {
             seed: None,
             verdict: "clean".to_owned(),
             verdict_text: "clean".to_owned(),
-            draw: Vec::new(),
+            options: Vec::new(),
             command: String::new(),
         };
         let page = page(

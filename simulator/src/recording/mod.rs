@@ -1,7 +1,7 @@
 //! Records the datagrams, process events and client operations of a run.
 //!
 //! Recording is enabled in a [`World`](crate::World)'s configuration and never affects the run.
-//! When a limit is reached, the oldest records are evicted and counted in [`LeftOut`], because the
+//! When a limit is reached, the oldest records are evicted and counted in [`Evicted`], because the
 //! interesting part of a failed run is its end.
 
 mod datagram;
@@ -63,12 +63,12 @@ pub struct Recording {
     operations: VecDeque<Operation>,
     /// Maps a pending operation's client and ticket to its position in the whole run.
     open: BTreeMap<(usize, Ticket), u64>,
-    left_out: LeftOut,
+    evicted: Evicted,
 }
 
 /// Counts of the records evicted from a recording.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct LeftOut {
+pub struct Evicted {
     /// Evicted datagrams.
     pub datagrams: u64,
     /// Evicted events.
@@ -115,8 +115,8 @@ impl Recording {
     }
 
     /// How many records were evicted.
-    pub fn left_out(&self) -> LeftOut {
-        self.left_out
+    pub fn evicted(&self) -> Evicted {
+        self.evicted
     }
 
     /// Describes a datagram in one line.
@@ -141,7 +141,7 @@ impl Recording {
             "datagram ids must be consecutive, because they serve as indices"
         );
         if evict_if_full(&mut self.datagrams, self.config.datagrams_max) {
-            self.left_out.datagrams += 1;
+            self.evicted.datagrams += 1;
         }
 
         let [source, destination] = addresses;
@@ -176,7 +176,7 @@ impl Recording {
             EventKind::Blocked { from, to, .. } if self.merge_blocked(at, from, to) => {}
             _ => {
                 if evict_if_full(&mut self.moments, self.config.moments_max) {
-                    self.left_out.moments += 1;
+                    self.evicted.moments += 1;
                 }
                 self.moments.push_back(Moment {
                     at,
@@ -232,10 +232,10 @@ impl Recording {
         body: Bytes,
     ) {
         if evict_if_full(&mut self.operations, self.config.moments_max) {
-            self.left_out.operations += 1;
+            self.evicted.operations += 1;
         }
 
-        let number = self.left_out.operations + self.operations.len() as u64;
+        let number = self.evicted.operations + self.operations.len() as u64;
         self.open.insert((client, ticket), number);
         self.operations.push_back(Operation {
             client,
@@ -250,7 +250,7 @@ impl Recording {
     /// Records the completion of an operation.
     pub fn ended(&mut self, at: Instant, client: usize, completion: &Completion) {
         if let Some(number) = self.open.remove(&(client, completion.ticket))
-            && let Some(index) = number.checked_sub(self.left_out.operations)
+            && let Some(index) = number.checked_sub(self.evicted.operations)
             && let Ok(index) = usize::try_from(index)
             && let Some(operation) = self.operations.get_mut(index)
         {

@@ -114,8 +114,8 @@ fn the_oldest_records_are_dropped_first_and_counted() {
         [EventKind::Killed(4), EventKind::Killed(5)]
     );
     assert_eq!(
-        recording.left_out(),
-        LeftOut {
+        recording.evicted(),
+        Evicted {
             datagrams: 3,
             moments: 3,
             operations: 3

@@ -41,5 +41,5 @@ pub use phases::FurtherPhases;
 pub use report::Report;
 pub use search::explorer::Explorer;
 pub use seeds::seed_of;
-pub use timing::{HEAL_BOUND, LOOK_EVERY};
+pub use timing::{HEAL_BOUND, POLL_INTERVAL};
 pub use verdict::{Verdict, VerdictKind};

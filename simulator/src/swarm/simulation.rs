@@ -176,7 +176,7 @@ impl Simulation {
     #[cfg(feature = "shell")]
     pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
         let mut seed = super::seeds::seed_of(swarm, number);
-        while self.plan.old.is_some() && !Options::draw(seed).upgrades() {
+        while self.plan.old.is_some() && !Options::generate(seed).upgrades() {
             seed = super::seeds::seed_of(seed, 1);
         }
         seed

@@ -6,4 +6,4 @@ use std::time::Duration;
 pub const HEAL_BOUND: Duration = Duration::from_secs(20);
 
 /// Maximum interval between polls of the cluster and its clients.
-pub const LOOK_EVERY: Duration = Duration::from_millis(2);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -74,7 +74,7 @@ impl<'a> ClocksMut<'a> {
     }
 
     /// Sets a clock back. Since clocks are monotonic, it stalls until it has caught up or
-    /// [`let_run`](Self::let_run) is called.
+    /// [`resume_stalled`](Self::resume_stalled) is called.
     pub fn set_back(&mut self, party: Party, by: Duration) {
         self.cx.observer.faults_mut().clock_stalls += 1;
         self.cx.record(EventKind::ClockStalled { party, by });
@@ -82,7 +82,7 @@ impl<'a> ClocksMut<'a> {
     }
 
     /// Resumes stalled node and client clocks from their current readings.
-    pub fn let_run(&mut self) {
+    pub fn resume_stalled(&mut self) {
         for party in self.cx.nodes_and_clients() {
             self.change(party, Clock::resume);
         }

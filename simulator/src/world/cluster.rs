@@ -228,7 +228,7 @@ impl<'a> ClusterMut<'a> {
         let hosts = self.cx.config.hosts();
         for to in 1..=hosts {
             for of in 1..=hosts {
-                self.node(to).tell_address(of);
+                self.node(to).announce_address(of);
             }
         }
 
@@ -258,7 +258,7 @@ impl<'a> ClusterMut<'a> {
 
     /// Changes how reliably nodes detect that a peer has exited.
     pub fn set_exit_detection(&mut self, config: ExitDetectionConfig) {
-        self.cx.config.ends = config;
+        self.cx.config.exit_detection = config;
     }
 
     /// Changes the speed of all current and future disks.

@@ -70,7 +70,7 @@ pub struct WorldConfig {
     /// Clock settings.
     pub clocks: ClockConfig,
     /// How reliably nodes detect that a peer has exited.
-    pub ends: ExitDetectionConfig,
+    pub exit_detection: ExitDetectionConfig,
     /// Node settings. The world fills in the identity, seed, voters and service.
     pub node: NodeConfig,
     /// The initial session table limits.
@@ -96,7 +96,7 @@ pub struct WorldConfig {
     /// Whether a node receives its own multicasts.
     pub loopback: bool,
     /// How many queued datagrams a node may read before acting.
-    pub read_at_once: usize,
+    pub read_batch_max: usize,
     /// Whether each process of a partitioned service gets a [`Twin`](crate::twin::Twin) with a
     /// random number of workers. The twin's service is created with node id 0.
     pub workers: bool,
@@ -148,7 +148,7 @@ impl WorldConfig {
             disk: DiskConfig::default(),
             storage: StorageConfig::default(),
             clocks: ClockConfig::default(),
-            ends: ExitDetectionConfig::default(),
+            exit_detection: ExitDetectionConfig::default(),
             node: NodeConfig::new(member(1), Membership::default()),
             sessions: SessionLimits::default(),
             client,
@@ -160,7 +160,7 @@ impl WorldConfig {
             rid_count: None,
             rounds_after: None,
             loopback: true,
-            read_at_once: 1,
+            read_batch_max: 1,
             workers: false,
             varied_drivers: false,
             restores: false,

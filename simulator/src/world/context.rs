@@ -97,7 +97,7 @@ impl Context {
             &self.config.first_identity(1).membership,
             classifiers,
         )
-        .switched(self.config.checks)
+        .with_enabled(self.config.checks)
         .recording_states(self.config.records_states)
         // Either all builds record their calls, or none do.
         .with_probe(self.programs[0].probe())

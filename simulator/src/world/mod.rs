@@ -107,7 +107,7 @@ impl World {
         config: WorldConfig,
         make_service: impl Fn() -> M + 'static,
     ) -> Self {
-        Self::with_programs(config, vec![Program::new(make_service)])
+        Self::with_builds(config, vec![Program::new(make_service)])
     }
 
     /// Like [`World::new`], with several builds from oldest to newest. All hosts start on the
@@ -115,7 +115,7 @@ impl World {
     ///
     /// # Panics
     /// If `programs` is empty.
-    pub fn with_programs(config: WorldConfig, programs: Vec<Program>) -> Self {
+    pub fn with_builds(config: WorldConfig, programs: Vec<Program>) -> Self {
         assert!(!programs.is_empty(), "`programs` must not be empty");
         if config.checks {
             r2p2::verify::switch_on();

@@ -12,7 +12,7 @@ use crate::probe::Probe;
 /// The service name in every simulated cluster.
 pub const SERVICE_NAME: &str = "service";
 
-/// One build of a service; see [`World::with_programs`](crate::World::with_programs).
+/// One build of a service; see [`World::with_builds`](crate::World::with_builds).
 pub struct Program {
     make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
     versions: Arc<Versions>,

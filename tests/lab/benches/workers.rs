@@ -19,7 +19,7 @@ use std::time::Duration;
 use hovercraft_bench::chart::{self, Labels, Line};
 use hovercraft_core::Class;
 use hovercraft_measure::statistics::median;
-use hovercraft_platform::thread::own_time;
+use hovercraft_platform::thread::own_cpu_time;
 use hovercraft_runtime::node::handoff::JobQueue;
 use lab::workers::{Costs, Load, Model, Operation};
 use r2p2_udp::Clock;
@@ -192,10 +192,10 @@ fn measure_costs() -> Costs {
         let mut calls = Vec::new();
         let mut delays = Vec::new();
         for _ in 0..1000 {
-            let before = own_time();
+            let before = own_cpu_time();
             let start = clock.now();
             queue.push(start);
-            calls.push((own_time() - before).as_secs_f64());
+            calls.push((own_cpu_time() - before).as_secs_f64());
             // Wait until the worker is asleep again.
             while finished.is_empty() || clock.now().since(start) < Duration::from_micros(200) {
                 std::thread::yield_now();
@@ -231,9 +231,9 @@ fn measure_costs() -> Costs {
 /// Uses the best of many runs, because other VMs on the host can double the time for a second.
 fn best_cpu_time(mut run: impl FnMut()) -> Duration {
     let time = |_| {
-        let before = own_time();
+        let before = own_cpu_time();
         run();
-        (own_time() - before) / SAMPLE as u32
+        (own_cpu_time() - before) / SAMPLE as u32
     };
     (0..500).map(time).min().unwrap_or_default()
 }

@@ -321,7 +321,7 @@ fn about(verdict: &str) -> About {
         seed: Some(1),
         verdict: verdict.to_owned(),
         verdict_text: SENTENCE.to_owned(),
-        draw: vec!["three nodes".to_owned()],
+        options: vec!["three nodes".to_owned()],
         command: "hovercraft sim replay --seed 1".to_owned(),
     }
 }

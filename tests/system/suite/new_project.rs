@@ -219,7 +219,7 @@ fn every_program_has_completions_and_manual_pages_under_its_own_name() {
 
     let version = run(["--version"]);
     assert!(
-        version.good().contains(", commit ") && version.good().contains("journal "),
+        version.good().contains(", commit ") && version.good().contains("WAL "),
         "{version:?}"
     );
 }

@@ -220,7 +220,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
     let status = cluster.nodes.status();
     let versions = |name: &str| [0, 1, 2].map(|node| status["nodes"][node][name].as_u64());
     assert_eq!(
-        (versions("program_version"), versions("version_in_force")),
+        (versions("build_version"), versions("active_version")),
         ([2, 2, 1].map(Some), [Some(1); 3])
     );
 
@@ -417,7 +417,7 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
 
     let shown = cluster.upgrade(&[]).json();
     assert_eq!(
-        (&shown["held"], &shown["version_in_force"]),
+        (&shown["held"], &shown["active_version"]),
         (&json!(true), &json!(1)),
         "{shown}"
     );
@@ -647,7 +647,7 @@ impl Cluster {
     fn wait_for_version(&self, version: u32) {
         until("the version is active on all nodes", || {
             let status = self.nodes.status();
-            (0..3).all(|node| status["nodes"][node]["version_in_force"] == version)
+            (0..3).all(|node| status["nodes"][node]["active_version"] == version)
         });
     }
 

@@ -97,8 +97,8 @@ pub fn stay_tethered(parent: u32) -> bool {
 
 /// Returns a command that runs the current executable. On Linux, this works even if the file has
 /// been replaced.
-pub fn this_program() -> Command {
-    prefer_linux!(process::this_program());
+pub fn current_exe_command() -> Command {
+    prefer_linux!(process::current_exe_command());
     Command::new(
         std::env::current_exe()
             .unwrap_or_else(|_| std::env::args_os().next().unwrap_or_default().into()),

@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 
 /// Returns a random number that is unlikely to collide with another process's.
-pub fn draw() -> u64 {
+pub fn random_u64() -> u64 {
     // Every `RandomState` has a different key, seeded by the OS.
     RandomState::new().hash_one(std::process::id())
 }
@@ -17,7 +17,7 @@ pub fn secret() -> [u8; 32] {
 mod tests {
     #[test]
     fn draws_differ() {
-        assert_ne!(super::draw(), super::draw());
+        assert_ne!(super::random_u64(), super::random_u64());
         assert_ne!(super::secret(), super::secret());
     }
 }

@@ -27,7 +27,7 @@ impl TemporaryDirectory {
     /// # Errors
     /// Fails if `TMPDIR` is missing or not writable.
     pub fn create(prefix: &str) -> io::Result<Self> {
-        let path = std::env::temp_dir().join(format!("{prefix}{:016x}", entropy::draw()));
+        let path = std::env::temp_dir().join(format!("{prefix}{:016x}", entropy::random_u64()));
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(Self(path))
     }

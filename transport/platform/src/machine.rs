@@ -81,7 +81,7 @@ pub fn memory() -> Option<u64> {
 }
 
 /// Returns whether this process is subject to a cgroup CPU quota.
-pub fn has_processor_quota() -> bool {
+pub fn has_cpu_quota() -> bool {
     limit_of_cgroup("cpu", "cpu.cfs_quota_us", "cpu.max").is_some()
 }
 
@@ -92,9 +92,9 @@ fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64
 }
 
 /// Returns the CPU's model name, falling back to its architecture.
-pub fn processor() -> String {
+pub fn cpu_model() -> String {
     let architecture = || std::env::consts::ARCH.to_owned();
-    prefer_linux!(machine::processor().unwrap_or_else(architecture));
+    prefer_linux!(machine::cpu_model().unwrap_or_else(architecture));
     architecture()
 }
 

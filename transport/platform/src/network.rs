@@ -199,7 +199,7 @@ pub fn raw_socket() -> io::Result<UdpSocket> {
 }
 
 /// Returns whether [`is_own_connection`] can ever be true on this system.
-pub fn knows_users_of_connections() -> bool {
+pub fn can_identify_peer_users() -> bool {
     crate::has_linux()
 }
 

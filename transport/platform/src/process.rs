@@ -47,7 +47,7 @@ pub fn descendants() -> Vec<u32> {
 }
 
 /// Returns this process's CPU time.
-pub fn own_time() -> Duration {
+pub fn own_cpu_time() -> Duration {
     crate::read_clock(libc::CLOCK_PROCESS_CPUTIME_ID)
 }
 
@@ -55,8 +55,8 @@ pub fn own_time() -> Duration {
 ///
 /// # Errors
 /// Fails if the process doesn't exist, or outside Linux.
-pub fn processor_time(pid: u32) -> io::Result<Duration> {
-    prefer_linux!(process::processor_time(pid));
+pub fn cpu_time(pid: u32) -> io::Result<Duration> {
+    prefer_linux!(process::cpu_time(pid));
     Err(crate::needs_linux(&format!(
         "measuring the CPU time of process {pid}"
     )))

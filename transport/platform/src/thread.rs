@@ -38,7 +38,7 @@ pub fn become_realtime() -> io::Result<()> {
 
 /// Minimizes wake-up latency, using real-time priority if requested and permitted, or else
 /// [`Priority::Prompt`].
-pub fn run_soon(realtime: bool) {
+pub fn minimize_wake_latency(realtime: bool) {
     if !realtime || become_realtime().is_err() {
         set_priority(Priority::Prompt);
     }
@@ -90,7 +90,7 @@ pub fn on_cores<T>(chosen: &[usize], work: impl FnOnce() -> T) -> io::Result<T> 
 }
 
 /// Returns the calling thread's CPU time.
-pub fn own_time() -> Duration {
+pub fn own_cpu_time() -> Duration {
     crate::read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 

@@ -79,7 +79,7 @@ impl<D: Queues> Queues for Protected<D> {
         if protector.has_control() {
             let seal_batch = Batch {
                 now,
-                random: random::draw(),
+                random: random::random_u64(),
             };
             while let Some((socket, to, packet)) = protector.poll_control(seal_batch) {
                 self.control.push(SocketId(socket), to, packet);
@@ -95,7 +95,7 @@ impl<D: Queues> Queues for Protected<D> {
         {
             let seal_batch = Batch {
                 now: wall_time(),
-                random: random::draw(),
+                random: random::random_u64(),
             };
             protector.seal_all(seal_batch, batch.datagrams_mut());
         }

@@ -2,7 +2,7 @@
 
 /// Prefers RDRAND to save a system call. The kernel's generator also works, because Linux reseeds
 /// it when the hypervisor reports a resume.
-pub(crate) fn draw() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("rdrand") {
         let mut number = 0;
@@ -20,6 +20,6 @@ pub(crate) fn draw() -> u64 {
 mod tests {
     #[test]
     fn draws_differ() {
-        assert_ne!(super::draw(), super::draw());
+        assert_ne!(super::random_u64(), super::random_u64());
     }
 }

@@ -69,7 +69,7 @@ impl Guard {
             if *IS_TRACED {
                 // Use a single write so that other threads can't interleave their output.
                 let line = format!(
-                    "guard {} decides in {}\n",
+                    "guard {} triggered in {}\n",
                     self.name,
                     std::thread::current().name().unwrap_or("a thread")
                 );

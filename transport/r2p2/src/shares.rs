@@ -54,7 +54,7 @@ impl Shares {
     }
 
     /// Returns whether the shares equal the per-key sums of `amounts`.
-    pub fn are(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
+    pub fn matches(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
         let mut sums = BTreeMap::<u32, usize>::new();
         for (key, amount) in amounts {
             *sums.entry(key).or_default() += amount;

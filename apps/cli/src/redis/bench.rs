@@ -15,7 +15,7 @@ use hovercraft_commands::processes::Process;
 use hovercraft_measure::generator::Observer;
 use hovercraft_measure::operations::Ycsb;
 use hovercraft_measure::tcp::closed_loop;
-use hovercraft_platform::process::{children, processor_time};
+use hovercraft_platform::process::{children, cpu_time};
 use serde_json::Value;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -310,13 +310,8 @@ impl System {
 }
 
 impl Observer for System {
-    fn begins(&mut self, answered: u64) {
-        let cpu_time = |group: &Vec<u32>| {
-            group
-                .iter()
-                .filter_map(|pid| processor_time(*pid).ok())
-                .sum()
-        };
+    fn measurement_started(&mut self, answered: u64) {
+        let cpu_time = |group: &Vec<u32>| group.iter().filter_map(|pid| cpu_time(*pid).ok()).sum();
         let cpu_times = self.groups.iter().map(cpu_time).collect();
         self.readings.push(Reading {
             answered,
@@ -324,7 +319,7 @@ impl Observer for System {
         });
     }
 
-    fn ends(&mut self, answered: u64) {
-        self.begins(answered);
+    fn measurement_ended(&mut self, answered: u64) {
+        self.measurement_started(answered);
     }
 }

@@ -26,7 +26,7 @@ mod implementation {
 
         pub(in crate::front_end) fn accept(&mut self) -> io::Result<Session> {
             let mut connection =
-                ServerConnection::new(self.0.present().config()).map_err(io::Error::other)?;
+                ServerConnection::new(self.0.current().config()).map_err(io::Error::other)?;
             // We drain the session after every call, and the stream enforces its own limit.
             connection.set_buffer_limit(None);
             Ok(Session(Box::new(connection)))

@@ -75,7 +75,7 @@ impl Password {
 
         let reloaded = match &mut self.source {
             Source::Key(file, Some(watch)) => {
-                if watch.replaced(|keys| keys.client(None)).is_none() {
+                if watch.reload_if_changed(|keys| keys.client(None)).is_none() {
                     return;
                 }
                 password(file)

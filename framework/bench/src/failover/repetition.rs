@@ -143,7 +143,7 @@ impl Plan<'_> {
 struct StopFlag<'a>(&'a AtomicBool);
 
 impl Observer for StopFlag<'_> {
-    fn give_up(&mut self) -> bool {
+    fn should_abort(&mut self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

@@ -51,7 +51,7 @@ impl Counters {
         let time = cluster
             .aggregator
             .as_ref()
-            .and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
+            .and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
 
         Ok(Self {
             nodes: Datagrams::of(reports.iter().flat_map(|report| &report.counters)),

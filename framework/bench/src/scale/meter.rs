@@ -89,7 +89,7 @@ impl<'a> Meter<'a> {
             nodes: self
                 .pids
                 .iter()
-                .map(|pid| process::processor_time(*pid).unwrap_or_default())
+                .map(|pid| process::cpu_time(*pid).unwrap_or_default())
                 .collect(),
             threads: self
                 .pids

@@ -60,7 +60,7 @@ impl Testbed {
         let mut cluster = hosted::start(&network, group, datapaths, &app.name, bench.placement)?;
         cluster
             .wait_ready(bench.events)?
-            .ok_or_else(|| trial::failure(GeneratorError::GivenUp))?;
+            .ok_or_else(|| trial::failure(GeneratorError::Interrupted))?;
 
         let pids = cluster.nodes.values().map(|node| node.pid()).collect();
         let system =

@@ -83,7 +83,7 @@ impl Args {
         }
 
         let is_private = !is_shared && !self.any_user;
-        if is_private && !hovercraft_platform::network::knows_users_of_connections() {
+        if is_private && !hovercraft_platform::network::can_identify_peer_users() {
             return Err(Failure::usage(
                 "this platform cannot identify the user behind a connection, and the server has \
                  no tokens",

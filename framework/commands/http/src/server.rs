@@ -171,7 +171,7 @@ impl Server {
                     connection,
                     local: local.ip(),
                     is_other_user: is_private && !is_own_connection(local, remote),
-                    tls: tls.as_mut().map(Tls::present),
+                    tls: tls.as_mut().map(Tls::current),
                 };
                 tokio::spawn(serve_until_displaced(
                     Arc::clone(&routes),

@@ -195,7 +195,7 @@ mod tests {
     fn totals_include_every_run() {
         let seed = (0..)
             .map(|number| swarm::seed_of(1, number))
-            .find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
+            .find(|seed| swarm::Options::generate(*seed).cluster.nodes >= 3);
         let report = crate::target::registers().run(&swarm::Case::of(
             seed.expect("some seed draws three nodes or more"),
         ));

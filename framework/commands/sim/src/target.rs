@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use hovercraft_commands::AnyApp;
 use hovercraft_commands::catalog::{Catalog, catalog};
-use hovercraft_commands::naming::program_name;
+use hovercraft_commands::naming::binary_name;
 use hovercraft_commands::output::Failure;
 use simulator::Simulation;
 use simulator::swarm::{Case, Overrides};
@@ -15,7 +15,7 @@ pub struct Simulations {
     /// What `sim` runs without `--app`. Defaults to the first service's simulation.
     pub default: Option<Simulation>,
     /// The simulation of each service, by name.
-    pub of_apps: Vec<(String, Simulation)>,
+    pub by_app: Vec<(String, Simulation)>,
 }
 
 /// Global, because the `--app` parser needs it before any command runs.
@@ -45,7 +45,7 @@ fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
 
     let app = app.or(catalog().default_app())?;
     simulations
-        .of_apps
+        .by_app
         .iter()
         .find(|(name, _)| name == app)
         .map(|(_, simulation)| simulation)
@@ -124,7 +124,7 @@ impl<'a> Target<'a> {
             .unwrap_or_default();
         let command = format!(
             "{} sim replay {app}{}",
-            program_name(),
+            binary_name(),
             self.simulation.arguments(case)
         );
 

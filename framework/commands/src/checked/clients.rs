@@ -136,7 +136,7 @@ struct Shared {
     answered: Vec<AtomicU64>,
     last_reply: AtomicU64,
     longest_gap: Mutex<Gap>,
-    /// `u64::MAX` until [`Clients::note_fault`] is called.
+    /// `u64::MAX` until [`Clients::set_fault_time`] is called.
     fault: AtomicU64,
     /// See [`Clients::recovered`]. `u64::MAX` until then.
     recovered: AtomicU64,
@@ -304,12 +304,12 @@ impl Clients {
     }
 
     /// Sets the time of the fault for [`recovered`](Self::recovered). Call this only once.
-    pub fn note_fault(&self, at: Instant) {
+    pub fn set_fault_time(&self, at: Instant) {
         self.shared.fault.store(at.as_nanos(), Ordering::SeqCst);
     }
 
     /// Returns the time of the first reply to an operation submitted after the
-    /// [fault](Self::note_fault).
+    /// [fault](Self::set_fault_time).
     pub fn recovered(&self) -> Option<Instant> {
         match self.shared.recovered.load(Ordering::SeqCst) {
             u64::MAX => None,

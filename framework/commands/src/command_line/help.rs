@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::catalog::catalog;
 use crate::definition::{Command, Section};
-use crate::naming::program_name;
+use crate::naming::binary_name;
 use crate::output;
 
 struct Row {
@@ -87,7 +87,7 @@ pub(super) fn examples() -> String {
         all.extend(built_in);
     }
     let lines = all.iter().map(|(arguments, description)| {
-        let command = format!("{} {arguments}", program_name());
+        let command = format!("{} {arguments}", binary_name());
         format!("  {command:<35}  {description}")
             .trim_end()
             .to_owned()
@@ -139,7 +139,7 @@ pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
         return error;
     };
 
-    let program = program_name();
+    let program = binary_name();
     let tip = match name.as_str() {
         "status" | "members" | "member" | "endpoint" | "health" => {
             format!("`{program} status` shows the members and their state")

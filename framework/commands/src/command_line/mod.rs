@@ -14,7 +14,7 @@ use self::nested::Invocation;
 use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
 use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::definition::{Command, Section};
-use crate::naming::{self, program_name};
+use crate::naming::{self, binary_name};
 use crate::output::{self, Failure};
 use crate::processes;
 
@@ -95,7 +95,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
 /// # Panics
 /// Panics if called more than once in a process.
 pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
-    naming::set_program_name(name, name);
+    naming::set_binary_name(name, name);
     if !std::env::args_os().eq(arguments.iter().cloned()) {
         processes::relaunch_through_host();
     }
@@ -107,7 +107,7 @@ pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
 /// # Panics
 /// Panics if called more than once in a process.
 pub fn run_nested(name: &str, catalog: Catalog, invocation: &Invocation) -> ExitCode {
-    naming::set_program_name(name, invocation.path());
+    naming::set_binary_name(name, invocation.path());
     processes::relaunch_through_host();
     let arguments = [&[naming::short_name().into()], invocation.arguments()].concat();
     execute(catalog, arguments)
@@ -177,8 +177,8 @@ fn definition(commands: &[Command]) -> clap::Command {
         .arg_required_else_help(true)
         .subcommands(commands.iter().map(Command::definition));
     // By default, the usage line starts with the executable's file name.
-    if program_name() != naming::short_name() {
-        command = command.bin_name(program_name());
+    if binary_name() != naming::short_name() {
+        command = command.bin_name(binary_name());
     }
     if let Some(about) = &catalog.about {
         command = command
@@ -186,7 +186,7 @@ fn definition(commands: &[Command]) -> clap::Command {
             .long_about(about.to_owned());
     }
 
-    let command = naming::rename_in_help(command.after_help(help::examples()), program_name());
+    let command = naming::rename_in_help(command.after_help(help::examples()), binary_name());
     help::with_sections(command, commands)
 }
 

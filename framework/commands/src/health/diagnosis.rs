@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::Mode;
-use hovercraft_core::node::{MissingRoom, StatusReport};
+use hovercraft_core::node::{DiskShortage, StatusReport};
 use hovercraft_core::storage::DiskSpace;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
@@ -234,8 +234,8 @@ fn halted(node: &Activity) -> Option<Finding> {
 /// Reports a binary that is too old for the active format. It may no longer understand the leader,
 /// and so can't find that out itself.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
-    let supported = node.now.program_format;
-    let active = leader.format_in_force;
+    let supported = node.now.build_format;
+    let active = leader.active_format;
     if !(1..active).contains(&supported) {
         return None;
     }
@@ -306,7 +306,7 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
 }
 
 pub(crate) fn low_disk_space(report: &StatusReport) -> Option<Finding> {
-    let MissingRoom { bytes, effect } = report.missing_room.as_ref()?;
+    let DiskShortage { bytes, effect } = report.missing_space.as_ref()?;
     let what = format!(
         "n{} needs at least {} more disk space, so {effect}",
         report.node,
@@ -314,7 +314,7 @@ pub(crate) fn low_disk_space(report: &StatusReport) -> Option<Finding> {
     );
     let todo = "Free up space or enlarge the disk, and the node resumes automatically. Do not \
                 delete anything in its data directory.";
-    Some(Warning.of("DiskLacksRoom", what).todo(todo))
+    Some(Warning.of("OutOfDiskSpace", what).todo(todo))
 }
 
 fn full_disk(node: &Activity) -> Option<Finding> {
@@ -544,7 +544,7 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
 /// Warns against a rollback if a table has a row that the previous binary can't decode.
 pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
     let pair = report.premature_pair.as_ref()?;
-    let version = report.version_in_force;
+    let version = report.active_version;
     let what = format!("the binary for version {version} cannot decode {pair}");
     let todo = "Do not roll back to that binary. Complete the upgrade with `hovercraft cluster \
                 upgrade release`.";
@@ -681,8 +681,8 @@ mod tests {
     #[test]
     fn programs_that_have_missed_a_change_of_the_format_are_named() {
         let missed = |all: &mut Interval| {
-            all.nodes[0].now.format_in_force = 2;
-            all.nodes[2].now.program_format = 1;
+            all.nodes[0].now.active_format = 2;
+            all.nodes[2].now.build_format = 1;
         };
         assert_eq!(causes(missed), ["NodeBehind"]);
         let unanswered = |all: &mut Interval, reply| {

@@ -66,7 +66,7 @@ pub fn waits(report: &StatusReport) -> String {
 pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
     let known = reports
         .into_iter()
-        .filter(|report| report.version_in_force > 0);
+        .filter(|report| report.active_version > 0);
     let newest =
         known.max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
     let since = match newest.version_since {
@@ -80,14 +80,14 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
         }
         None => String::new(),
     };
-    let format = if newest.format_in_force > 1 {
-        format!(" with format {}", newest.format_in_force)
+    let format = if newest.active_format > 1 {
+        format!(" with format {}", newest.active_format)
     } else {
         String::new()
     };
     Some(format!(
         "version {} of {} is active{format}{since}{next}",
-        newest.version_in_force, newest.service
+        newest.active_version, newest.service
     ))
 }
 

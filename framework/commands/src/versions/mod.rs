@@ -27,7 +27,7 @@ use std::{fs, io};
 
 use self::recording::Recording;
 pub use self::trial::Candidate;
-use crate::naming::program_name;
+use crate::naming::binary_name;
 use crate::output::Failure;
 use crate::requests::Draw;
 
@@ -150,7 +150,7 @@ fn compare(
 fn record_command(directory: &Path) -> String {
     // `cargo run` replaces the first word. Any others are the path within a host's parser.
     let mut command = "cargo run --".to_owned();
-    for word in program_name().split(' ').skip(1).chain(["record"]) {
+    for word in binary_name().split(' ').skip(1).chain(["record"]) {
         command = format!("{command} {word}");
     }
     if directory == Path::new(DIRECTORY) {

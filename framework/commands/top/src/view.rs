@@ -154,10 +154,10 @@ fn health(model: &Model) -> Vec<Line<'static>> {
         .interval
         .nodes
         .iter()
-        .max_by_key(|node| node.now.version_in_force);
+        .max_by_key(|node| node.now.active_version);
     if let Some(Activity { now, .. }) = newest {
         let service = &now.service;
-        let version = now.version_in_force;
+        let version = now.active_version;
         first.push_span(format!(
             " {service} v{version}, mode {}, durability {}",
             now.mode, now.durability
@@ -237,7 +237,7 @@ fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
 
     let mut row = row([
         format!("{mark} n{id} {role}"),
-        format!("v{}", report.program_version),
+        format!("v{}", report.build_version),
         rate(node, REPLIES),
         share,
         quantile(&latency, 0.5),

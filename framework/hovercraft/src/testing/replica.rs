@@ -349,7 +349,7 @@ impl Replica {
     fn start_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
         let date = START + TIMELINE_INTERVAL * self.timelines;
         self.timelines += 1;
-        settings.cluster = ClusterId::of_origin(1).drawn(self.timelines.into());
+        settings.cluster = ClusterId::from_origin(1).complete_with(self.timelines.into());
         settings.timeline = settings.timeline.next(self.next_index(), self.now(), date);
 
         self.append_settings(&settings);

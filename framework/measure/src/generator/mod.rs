@@ -66,7 +66,7 @@ impl Target {
                     epoch: 0,
                     nodes: Vec::new(),
                     group: Receivers::Unicast(vec![address]),
-                    group_stays: true,
+                    has_frontend: true,
                 };
                 let endpoint = Endpoint::new(config, contacts, seed);
 
@@ -181,11 +181,11 @@ pub trait Observer {
     /// Called periodically with the completed fraction and the operations answered so far.
     fn progress(&mut self, _share: f64, _answered: u64) {}
     /// Called when the measurement starts.
-    fn begins(&mut self, _answered: u64) {}
+    fn measurement_started(&mut self, _answered: u64) {}
     /// Called when the measurement ends.
-    fn ends(&mut self, _answered: u64) {}
+    fn measurement_ended(&mut self, _answered: u64) {}
     /// Whether to abort the run.
-    fn give_up(&mut self) -> bool {
+    fn should_abort(&mut self) -> bool {
         false
     }
 }
@@ -213,7 +213,7 @@ pub struct Report {
     /// Client counters during the measurement.
     pub counts: Counts,
     /// CPU time of the load threads during the measurement.
-    pub processor_time: Duration,
+    pub cpu_time: Duration,
     /// Replies by source address, including the warm-up.
     pub replies: BTreeMap<Address, u64>,
     /// The first service error or refusal that a client received.
@@ -248,7 +248,7 @@ pub enum GeneratorError {
     },
     /// The observer aborted the run.
     #[error("interrupted")]
-    GivenUp,
+    Interrupted,
 }
 
 struct Shared<'a> {
@@ -309,7 +309,7 @@ pub fn run(
     let mut report = Report {
         measured: Measured::merge(options.pace, options.duration.as_secs_f64(), Vec::new()),
         counts: Counts::default(),
-        processor_time: Duration::ZERO,
+        cpu_time: Duration::ZERO,
         replies: BTreeMap::new(),
         failure: None,
     };
@@ -318,7 +318,7 @@ pub fn run(
         let mut worker = result?;
         parts.push(worker.part);
         report.counts.add(&worker.counts);
-        report.processor_time += worker.processor_time;
+        report.cpu_time += worker.cpu_time;
         for (from, count) in worker.replies {
             *report.replies.entry(from).or_default() += count;
         }
@@ -362,11 +362,11 @@ fn watch<T>(
         match phase {
             Phase::WarmingUp if now >= start => {
                 phase = Phase::Measuring;
-                observer.begins(answered());
+                observer.measurement_started(answered());
             }
             Phase::Measuring if now >= end => {
                 phase = Phase::Draining;
-                observer.ends(answered());
+                observer.measurement_ended(answered());
             }
             _ => {
                 let by_time = now.since(shared.start).as_secs_f64()
@@ -378,8 +378,8 @@ fn watch<T>(
                 observer.progress(by_time.max(by_count).min(1.0), answered());
             }
         }
-        if observer.give_up() && !shared.stop.swap(true, Ordering::Relaxed) {
-            results.push(Err(GeneratorError::GivenUp));
+        if observer.should_abort() && !shared.stop.swap(true, Ordering::Relaxed) {
+            results.push(Err(GeneratorError::Interrupted));
             return;
         }
     }
@@ -434,7 +434,7 @@ mod tests {
         assert!(total.answered > 900, "{} answered", total.answered);
         assert_eq!(report.replies.keys().copied().collect::<Vec<_>>(), [server]);
         assert!(report.counts.packets_sent >= 1000);
-        assert!(report.processor_time > Duration::ZERO);
+        assert!(report.cpu_time > Duration::ZERO);
         assert_eq!(total.gaps.len(), 0);
     }
 
@@ -583,10 +583,10 @@ mod tests {
     struct Heard(Vec<&'static str>);
 
     impl Observer for Heard {
-        fn begins(&mut self, _: u64) {
+        fn measurement_started(&mut self, _: u64) {
             self.0.push("begins");
         }
-        fn ends(&mut self, _: u64) {
+        fn measurement_ended(&mut self, _: u64) {
             self.0.push("ends");
         }
     }

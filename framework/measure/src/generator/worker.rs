@@ -24,7 +24,7 @@ const SUBMIT_BUDGET: usize = 256;
 pub(super) struct WorkerReport {
     pub(super) part: Part,
     pub(super) counts: Counts,
-    pub(super) processor_time: Duration,
+    pub(super) cpu_time: Duration,
     pub(super) replies: BTreeMap<Address, u64>,
     pub(super) failure: Option<String>,
 }
@@ -459,7 +459,7 @@ impl<'a> Worker<'a> {
 
         Snapshot {
             counts,
-            cpu_time: thread::own_time(),
+            cpu_time: thread::own_cpu_time(),
         }
     }
 
@@ -469,7 +469,7 @@ impl<'a> Worker<'a> {
         WorkerReport {
             part: self.load.into_part(),
             counts: end.counts.since(&begin.counts),
-            processor_time: end.cpu_time.saturating_sub(begin.cpu_time),
+            cpu_time: end.cpu_time.saturating_sub(begin.cpu_time),
             replies: self.replies,
             failure: self.failure,
         }

@@ -170,7 +170,9 @@ impl Operator<dyn Transport + '_> {
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
-            for number in (next_to_request..assembly.next + PIECES_AHEAD_MAX).take(window.room()) {
+            for number in
+                (next_to_request..assembly.next + PIECES_AHEAD_MAX).take(window.available())
+            {
                 let ticket = match self.submit(address, encode(assembly.query(number, last))) {
                     Ok(ticket) => ticket,
                     Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,

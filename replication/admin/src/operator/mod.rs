@@ -495,7 +495,7 @@ impl Operator<dyn Transport + '_> {
 
         let services = replies
             .into_iter()
-            .filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
+            .filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.active);
         Ok(services.max_by_key(|service| service.version()))
     }
 
@@ -688,7 +688,7 @@ impl Operator<dyn Transport + '_> {
     /// # Errors
     /// As for [`Operator::command`], plus [`OperatorError::NotYet`] if the change is incomplete
     /// after `timeout`, and [`OperatorError::Undecided`] if it may have begun.
-    pub async fn carry_out(
+    pub async fn command_until(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
@@ -703,8 +703,8 @@ impl Operator<dyn Transport + '_> {
     /// Reports are ignored while the leader has an uncommitted membership or settings change.
     ///
     /// # Errors
-    /// See [`Operator::carry_out`].
-    pub async fn settle(
+    /// See [`Operator::command_until`].
+    pub async fn command_until_status(
         &mut self,
         command: &AdminCommand,
         timeout: Duration,
@@ -721,7 +721,7 @@ impl Operator<dyn Transport + '_> {
     /// Succeeds if the node is already a member.
     ///
     /// # Errors
-    /// See [`Operator::carry_out`].
+    /// See [`Operator::command_until`].
     pub async fn add(
         &mut self,
         node: NodeId,
@@ -736,21 +736,21 @@ impl Operator<dyn Transport + '_> {
                 .of_node(node)
                 .is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
-        self.carry_out(&command, timeout, is_added).await
+        self.command_until(&command, timeout, is_added).await
     }
 
     /// Removes a node, running or not, and returns a committed membership that neither contains it
     /// nor expects it to rejoin.
     ///
     /// # Errors
-    /// See [`Operator::carry_out`].
+    /// See [`Operator::command_until`].
     pub async fn remove(
         &mut self,
         node: NodeId,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
         let is_removed = |report: &MembersReport| !report.membership.expects(node);
-        self.carry_out(&AdminCommand::Remove(node.into()), timeout, is_removed)
+        self.command_until(&AdminCommand::Remove(node.into()), timeout, is_removed)
             .await
     }
 
@@ -793,7 +793,7 @@ impl Operator<dyn Transport + '_> {
             })
         };
         let command = AdminCommand::Transfer(to.map_or(0, u32::from));
-        let report = self.carry_out(&command, timeout, is_done).await?;
+        let report = self.command_until(&command, timeout, is_done).await?;
         Ok((before, report))
     }
 
@@ -801,10 +801,11 @@ impl Operator<dyn Transport + '_> {
     /// build.
     ///
     /// # Errors
-    /// See [`Operator::carry_out`].
+    /// See [`Operator::command_until`].
     pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
         let is_held = |leader: &StatusReport| leader.is_upgrade_held;
-        self.settle(&AdminCommand::Hold(()), timeout, is_held).await
+        self.command_until_status(&AdminCommand::Hold(()), timeout, is_held)
+            .await
     }
 
     /// Skips the operation at `index` that panicked the leader's service, and waits until the
@@ -814,7 +815,7 @@ impl Operator<dyn Transport + '_> {
     /// duplicate can't skip another. See docs/internals/protocol/divergence.md#panics.
     ///
     /// # Errors
-    /// As for [`Operator::members_by_leader`] and [`Operator::carry_out`], plus
+    /// As for [`Operator::members_by_leader`] and [`Operator::command_until`], plus
     /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
         let end = self.now() + timeout;
@@ -857,7 +858,8 @@ impl Operator<dyn Transport + '_> {
             index,
             position: position.into(),
         });
-        self.settle(&command, end.since(self.now()), is_done).await
+        self.command_until_status(&command, end.since(self.now()), is_done)
+            .await
     }
 
     /// Releases held upgrades, and waits until the active version has changed.
@@ -866,22 +868,22 @@ impl Operator<dyn Transport + '_> {
     /// also returns when the leader reports that the upgrade is waiting for a member.
     ///
     /// # Errors
-    /// See [`Operator::carry_out`].
+    /// See [`Operator::command_until`].
     pub async fn release_upgrade(
         &mut self,
         without: &[NodeId],
         timeout: Duration,
     ) -> Result<(), OperatorError> {
         let is_done = |leader: &StatusReport| {
-            let has_changed = leader.version_in_force >= leader.program_version
-                && leader.format_in_force >= leader.program_format;
+            let has_changed = leader.active_version >= leader.build_version
+                && leader.active_format >= leader.build_format;
             let is_waiting = without.is_empty() && leader.upgrade_waits.is_some();
             !leader.is_upgrade_held && (has_changed || is_waiting)
         };
 
         let without = without.iter().copied().map(u32::from).collect();
         let command = AdminCommand::Release(Release { without });
-        self.settle(&command, timeout, is_done).await
+        self.command_until_status(&command, timeout, is_done).await
     }
 
     /// Returns the status of the node at `address` once its view of the leader is stable, or `None`
@@ -1751,7 +1753,7 @@ impl Operator<dyn Transport + '_> {
                 from: source.node,
                 status: source.status,
             }),
-            Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => {
+            Sealed::Missing(_) | Sealed::Invalid | Sealed::NothingBegun => {
                 Err(BackupError::Damaged(address))
             }
         }
@@ -1832,7 +1834,7 @@ impl Operator<dyn Transport + '_> {
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
-            for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
+            for _ in 0..window.available().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
                 let Some(number) = snapshot_store.missing(next) else {
                     break;
                 };

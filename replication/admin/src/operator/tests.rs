@@ -92,7 +92,7 @@ fn foreign_report() -> MembersReport {
     };
     MembersReport {
         group: GroupId(1),
-        cluster: ClusterId::UNKNOWN.drawn(1),
+        cluster: ClusterId::UNKNOWN.complete_with(1),
         membership: Membership::of_voters((1..=4).map(voter)),
         leader: Some(NodeId(1)),
         term: 1,
@@ -107,7 +107,7 @@ fn operator_among(foreign: u16) -> Operator<Network> {
         epoch: u64::MAX,
         nodes: (1..=4).map(|node| (NodeId(node), address(node))).collect(),
         group: Receivers::Unicast(Vec::new()),
-        group_stays: false,
+        has_frontend: false,
     };
     Operator::new(Network {
         now: Instant::ZERO,

@@ -201,9 +201,9 @@ impl<'a> Listener<'a> {
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,
             service: own.name().to_owned(),
-            program_version: own.version(),
-            program_fingerprint: own.fingerprint(),
-            program_format: own.format().number().into(),
+            build_version: own.version(),
+            build_fingerprint: own.fingerprint(),
+            build_format: own.format().number().into(),
             ..self.config.status.clone()
         }
     }

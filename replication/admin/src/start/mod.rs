@@ -281,7 +281,7 @@ impl<'a> Start<'a> {
         let is_added = |report: &MembersReport| identity_in(report).is_some();
         let report = self
             .operator()
-            .carry_out(&command, ADD_TIMEOUT, is_added)
+            .command_until(&command, ADD_TIMEOUT, is_added)
             .await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(

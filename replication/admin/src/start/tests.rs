@@ -130,7 +130,7 @@ fn run(
         epoch: 0,
         nodes: Vec::new(),
         group: Receivers::Unicast(Vec::new()),
-        group_stays: false,
+        has_frontend: false,
     };
     let mut host = Machine {
         now: Instant::ZERO,

@@ -117,7 +117,9 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         let text = name.to_string_lossy();
-        if text.ends_with(SNAPSHOT_SUFFIX) && !hovercraft_storage::directory::is_of_volume(&text) {
+        if text.ends_with(SNAPSHOT_SUFFIX)
+            && !hovercraft_storage::directory::is_volume_metadata(&text)
+        {
             all.push(directory.join(&name));
         }
     }

@@ -252,7 +252,10 @@ impl KeyFile {
     /// Creates a file that only this user can read. Never overwrites an existing one.
     pub(super) fn write(&self, path: &Path) -> Result<(), KeyError> {
         // Link the finished file into place, so that processes can safely race to create it.
-        let new = path.with_extension(format!("new-{:016x}", hovercraft_platform::entropy::draw()));
+        let new = path.with_extension(format!(
+            "new-{:016x}",
+            hovercraft_platform::entropy::random_u64()
+        ));
         let write = || {
             trusted::check(&new)?;
             let mut file = OpenOptions::new()

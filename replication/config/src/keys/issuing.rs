@@ -46,7 +46,7 @@ pub fn create_client(
 ) -> Result<u32, KeyError> {
     let (keys, secrets) = read_cluster(cluster)?;
     // Derive the id from the name, so that a reissued key still owns the client's sessions.
-    let number = keys.numbers_of(name)[0];
+    let number = keys.key_ids_of(name)[0];
     let expiry = lifetime.map_or(0, |lifetime| {
         u32::try_from(wall_time() / 60_000_000 + lifetime.as_secs() / 60).unwrap_or(u32::MAX)
     });

@@ -184,7 +184,7 @@ impl Keys {
 
     /// Returns the id of the client key, which owns the sessions opened with it. Network roles have
     /// none.
-    pub fn client_number(&self) -> Option<u32> {
+    pub fn client_key_id(&self) -> Option<u32> {
         self.client
             .as_ref()
             .map(|client| client.request.name.number())
@@ -230,7 +230,7 @@ impl Keys {
 
     /// Like [`warning`](Self::warning), but at most once a day per process.
     pub fn take_warning(&self) -> Option<String> {
-        let number = self.client_number()?;
+        let number = self.client_key_id()?;
         let expiry = self.expiry()?;
         if !expiry.is_near() || !expiry.claim_daily_warning(number) {
             return None;
@@ -368,7 +368,7 @@ impl Keys {
 
     /// Returns the key ids of the client `name`, one per accepted epoch. Empty unless this is the
     /// cluster key file.
-    pub fn numbers_of(&self, name: &str) -> Vec<u32> {
+    pub fn key_ids_of(&self, name: &str) -> Vec<u32> {
         let number = |(epoch, secret): &(u8, Secret)| {
             let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
             // Setting this bit avoids a collision with the owner's serial.

@@ -7,7 +7,7 @@ use r2p2_seal::{Batch, KeyName, PacketProtector, Purpose, Source};
 use super::*;
 
 fn directory() -> PathBuf {
-    let path = std::env::temp_dir().join(format!("hovercraft-keys-{:016x}", entropy::draw()));
+    let path = std::env::temp_dir().join(format!("hovercraft-keys-{:016x}", entropy::random_u64()));
     fs::create_dir(&path).unwrap();
     path
 }

@@ -35,7 +35,7 @@ impl KeyWatch {
     /// `adopt`. Otherwise this costs one system call.
     ///
     /// Failures are logged once, and the caller keeps its old keys.
-    pub fn replaced<T>(
+    pub fn reload_if_changed<T>(
         &mut self,
         adopt: impl FnOnce(&Keys) -> Result<T, KeyError>,
     ) -> Option<(Keys, T)> {

@@ -36,7 +36,7 @@ pub struct NodeNames {
 
 /// The result of [`Names::look_up`]. Names that didn't resolve are omitted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Found {
+pub struct Resolved {
     /// Each node's addresses, in order of preference.
     pub nodes: BTreeMap<NodeId, Vec<Addresses>>,
     /// The aggregator's address.
@@ -156,9 +156,9 @@ impl Names {
     }
 
     /// Resolves the names of all nodes and network roles. May block for seconds.
-    pub fn look_up(&self) -> Found {
+    pub fn look_up(&self) -> Resolved {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
-        Found {
+        Resolved {
             nodes: self
                 .nodes
                 .iter()

@@ -224,7 +224,7 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     let is_reachable = is_reachable && found.mode() & OTHERS_ENTER != 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        if hovercraft_storage::directory::is_of_volume(&entry.file_name().to_string_lossy()) {
+        if hovercraft_storage::directory::is_volume_metadata(&entry.file_name().to_string_lossy()) {
             continue;
         }
 

@@ -12,7 +12,7 @@ impl Shared {
     fn new() -> Self {
         let shared = Self(std::env::temp_dir().join(format!(
             "hovercraft-trusted-{:016x}",
-            hovercraft_platform::entropy::draw()
+            hovercraft_platform::entropy::random_u64()
         )));
         create_directory(&shared.0.join("own/inner")).unwrap();
         write(&shared.0.join("own/inner/file"), "text").unwrap();

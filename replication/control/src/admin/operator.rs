@@ -154,7 +154,7 @@ impl Operator {
         timeout: Duration,
         done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.carry_out(command, timeout, done))
+        finish(self.core.command_until(command, timeout, done))
     }
 
     /// Retries `command` until the leader's status satisfies `done`.
@@ -164,7 +164,7 @@ impl Operator {
         timeout: Duration,
         done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        finish(self.core.settle(command, timeout, done))
+        finish(self.core.command_until_status(command, timeout, done))
     }
 
     /// Adds a node that hasn't started yet.

@@ -113,7 +113,7 @@ impl Connections {
         self.accept_at = None;
         // Keep the old token if the new file has none, rather than opening the metrics to everyone.
         if let Some(watch) = &mut self.watch
-            && let Some((_, Some(token))) = watch.replaced(|keys| Ok(keys.metrics_token()))
+            && let Some((_, Some(token))) = watch.reload_if_changed(|keys| Ok(keys.metrics_token()))
         {
             self.bearer = Some(token);
         }

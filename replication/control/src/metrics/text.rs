@@ -55,13 +55,13 @@ fn node_gauges(report: &StatusReport) -> NodeGauges {
         quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
         quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
         disk_shortfall_bytes: report
-            .missing_room
+            .missing_space
             .as_ref()
             .map_or(0, |missing| missing.bytes),
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         clock_refused: report.refuses_clock().into(),
-        build_version: report.program_version.into(),
-        active_version: report.version_in_force.into(),
+        build_version: report.build_version.into(),
+        active_version: report.active_version.into(),
         upgrade_held: report.is_upgrade_held.into(),
         upgrade_waiting: report.upgrade_waits.is_some().into(),
         unordered_requests: report.unordered,

@@ -27,7 +27,7 @@ use hovercraft_runtime::storage::{self, DiskStorage, Safety, store_config};
 use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
 
-use super::fit::check_writable;
+use super::preflight::check_writable;
 use crate::admin::finish;
 
 /// How long a waiting node blocks on members' replies before checking its own sockets.
@@ -79,7 +79,7 @@ impl Unidentified {
             join: entry.join,
             learner: entry.learner,
             versions: Arc::clone(versions),
-            boot_id: entropy::draw().max(UNCLAIMED + 1),
+            boot_id: entropy::random_u64().max(UNCLAIMED + 1),
             status: StatusReport {
                 mode: config.mode.name().to_owned(),
                 durability: durability.name().to_owned(),

@@ -15,9 +15,9 @@ use r2p2::Address;
 use r2p2_udp::Provider;
 
 use super::factory::ServiceFactory;
-use super::fit;
 use super::identity::Unidentified;
 use super::lifecycle::Lifecycle;
+use super::preflight;
 use crate::log_output;
 use crate::metrics::{MetricsListener, MetricsServer, Subject, SupervisorCounters};
 
@@ -47,7 +47,7 @@ impl Launcher {
         lifecycle: Arc<Lifecycle>,
     ) -> Result<Self, StartError> {
         let node = lifecycle.id();
-        let entry = fit::own_entry(config, node)?;
+        let entry = preflight::own_entry(config, node)?;
 
         if let Some(warning) = config.memory_warning() {
             tracing::warn!(%node, "{warning}");
@@ -96,10 +96,10 @@ impl Launcher {
         let node = entry.node();
 
         let service = factory.create(config).map_err(StartError::Service)?;
-        let versions = fit::versions_of(name, &*service)?;
+        let versions = preflight::versions_of(name, &*service)?;
         let stamp = Stamp::new(config, node, &versions)?;
         // Do this before opening the sockets, so that datagrams don't go stale in the meantime.
-        let service = fit::check_data(config, node, stamp.as_ref(), service, &versions)?;
+        let service = preflight::check_data(config, node, stamp.as_ref(), service, &versions)?;
 
         let endpoint = Endpoint::open(config, *entry, provider)?;
         let datapath = endpoint.datapath();

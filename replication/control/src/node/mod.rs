@@ -10,25 +10,25 @@
 //! after moving those files aside. An incompatible build never modifies any files. See
 //! docs/internals/protocol/restart.md.
 
+mod dry_run;
 mod error;
 mod factory;
-mod fit;
 mod identity;
 mod init;
 mod launcher;
 mod lifecycle;
 mod offline;
-mod rehearsal;
+mod preflight;
 mod restarts;
 mod restore;
 mod stored_state;
 mod supervisor;
 
+pub use dry_run::dry_run;
 pub use error::{NodeError, NodeErrorKind};
 pub use factory::ServiceFactory;
 pub use init::{InitError, InitErrorKind, init};
 pub use offline::{Offline, OfflineError};
-pub use rehearsal::rehearse;
 pub use restarts::OnFailure;
 pub use restore::{RestoreNodeError, check_restore, restore};
 pub use stored_state::{StoredState, TrialService};
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn without_engines_a_start_and_a_restore_fail_before_they_write() {
         let directory =
-            std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
+            std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::random_u64()));
         let config = ClusterConfig {
             durability: Some(Durability::Os),
             data_dir: Some(directory.clone()),

@@ -131,7 +131,7 @@ pub fn restore(
             StorageError::Damaged("the backup has an invalid index or term".to_owned()).into()
         }
         RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
-        RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
+        RestoreError::Refused(RestoreRefusal::NotMember) => config.no_such_node(node).into(),
         RestoreError::Storage(error) => {
             remove_partial_copy(&path, &error);
             error.into()

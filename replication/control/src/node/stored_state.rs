@@ -121,7 +121,7 @@ impl StoredState {
     }
 
     /// Returns the active version according to the running cluster, or else the stored data.
-    pub fn in_force(&self) -> Option<Arc<Descriptor>> {
+    pub fn active_version(&self) -> Option<Arc<Descriptor>> {
         self.running.as_ref().or(self.stored.last()).cloned()
     }
 
@@ -209,7 +209,7 @@ impl Source {
     /// they may not fit in memory.
     fn applier(&self, applier: Applier) -> Applier {
         match self {
-            Self::Snapshot(_) => applier.without_pairs(),
+            Self::Snapshot(_) => applier.without_rows(),
             Self::Checkpoint(checkpoint) => {
                 applier.with_store(Arc::clone(checkpoint.tables.store()))
             }

@@ -319,7 +319,7 @@ fn start(
     let rekey = running.rekeyer();
     let reload_keys = |mut watch: KeyWatch| {
         Periodic::spawn("keys".to_owned(), move || {
-            if let Some((_, new)) = watch.replaced(&protector) {
+            if let Some((_, new)) = watch.reload_if_changed(&protector) {
                 rekey(new);
             }
         })

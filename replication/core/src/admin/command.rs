@@ -267,7 +267,7 @@ pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
         .iter()
         .flat_map(|(node, boot_id)| [node.0.into(), *boot_id])
         .collect();
-    ClusterId::of_origin(mix(&words) as u32)
+    ClusterId::from_origin(mix(&words) as u32)
 }
 
 /// An error decoding a command.

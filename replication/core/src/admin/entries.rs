@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::applier::StateDigest;
-use crate::id::{LogIndex, Program, Term};
+use crate::id::{BuildInfo, LogIndex, Term};
 use crate::log::clock::LogClock;
 use crate::storage::hashes::StateHash;
 
@@ -107,7 +107,7 @@ impl ConfirmedHash {
 
     /// Whether `digest`, computed with this `version` of the service, describes the same state.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
-        let own = digest.comparable(Program { version, build: 0 });
+        let own = digest.comparable(BuildInfo { version, build: 0 });
         let Self {
             index,
             replies,

@@ -59,7 +59,7 @@ pub enum RefusalReason {
     /// The node has no data, and is waiting to be added or for a cluster to be initialized.
     Waiting = 10,
     /// The node doesn't have enough disk space.
-    NoRoom = 11,
+    NoSpace = 11,
     /// The [`Precondition`](super::Precondition) failed. Reread the node's state before retrying.
     Outdated = 12,
 }

@@ -15,7 +15,7 @@ const MARK: u8 = 0xfe;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServiceReport {
     /// The active service, or `None` if the log has no settings entry yet.
-    pub in_force: Option<Arc<Descriptor>>,
+    pub active: Option<Arc<Descriptor>>,
 }
 
 impl ServiceReport {
@@ -23,7 +23,7 @@ impl ServiceReport {
     pub fn encode(&self) -> Bytes {
         [MARK]
             .into_iter()
-            .chain(self.in_force.iter().flat_map(|service| service.emit()))
+            .chain(self.active.iter().flat_map(|service| service.emit()))
             .collect()
     }
 
@@ -33,7 +33,7 @@ impl ServiceReport {
             [] => None,
             descriptor => Some(Arc::new(Descriptor::parse(descriptor)?)),
         };
-        Some(Self { in_force })
+        Some(Self { active: in_force })
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn a_report_is_decoded_unchanged_and_differs_from_a_refusal() {
         for in_force in [None, Some(Arc::new(Descriptor::bytewise("jobs", 2)))] {
-            let report = ServiceReport { in_force };
+            let report = ServiceReport { active: in_force };
             assert_eq!(AdminReply::decode(&report.encode()), None);
             assert_eq!(ServiceReport::decode(&report.encode()), Some(report));
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::config::Program;
+use crate::config::BuildInfo;
 use crate::id::{LogIndex, MemberId};
 use crate::membership::Membership;
 use crate::message::StateHash;
@@ -37,7 +37,7 @@ impl StateDigest {
     /// may differ between replicas until activation. Table hashes are the same in all builds, so
     /// they are kept, except before the first version is active, when each build has its own
     /// tables.
-    pub(crate) fn comparable(self, program: Program) -> StateHash {
+    pub(crate) fn comparable(self, program: BuildInfo) -> StateHash {
         let is_comparable =
             self.version == program.version || self.is_of_tables && self.version > 0;
         let state = if is_comparable { self.state } else { None };
@@ -91,7 +91,7 @@ impl StateDigests {
 
     /// Returns the newest index, at or after `from`, at which a quorum agrees with or against `me`.
     /// Failing that, returns the oldest disputed index.
-    pub(crate) fn judge(
+    pub(crate) fn verdict(
         &self,
         me: MemberId,
         from: LogIndex,
@@ -102,7 +102,7 @@ impl StateDigests {
         for own in newest_first.take_while(|own| own.index >= from) {
             let vote = |part: &dyn Fn(&StateHash) -> _| self.vote(own, part, members);
             let replies = vote(&|hash| Some(hash.replies));
-            let state = vote(&|hash| hash.state_like(own));
+            let state = vote(&|hash| hash.comparable_state(own));
             let verdict = match (replies, state) {
                 (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
                 (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
@@ -165,12 +165,12 @@ impl StateDigests {
     /// build.
     ///
     /// It could if a quorum disagrees and runs another build, or if everyone who disagrees does.
-    pub(crate) fn other_program(
+    pub(crate) fn other_build(
         &self,
         me: MemberId,
         index: LogIndex,
         members: &Membership,
-    ) -> Option<(MemberId, Program)> {
+    ) -> Option<(MemberId, BuildInfo)> {
         let own = self.at(me, index)?;
         let rival = |member| {
             self.at(member, index)
@@ -248,7 +248,7 @@ mod tests {
             state: Some(7),
             is_of_tables: false,
         };
-        let states = [1, 2].map(|version| digest.comparable(Program { version, build: 0 }).state);
+        let states = [1, 2].map(|version| digest.comparable(BuildInfo { version, build: 0 }).state);
         assert_eq!(states, [Some(7), None]);
     }
 }

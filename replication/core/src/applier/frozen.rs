@@ -123,7 +123,7 @@ impl Frozen {
         match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
-            Err(error) => SnapshotStoreEvent::of_failed_save(error),
+            Err(error) => SnapshotStoreEvent::from_save_error(error),
         }
     }
 

@@ -183,7 +183,7 @@ impl Applier {
     /// Discards table rows on restore, so that checking whether a snapshot loads needs little
     /// memory.
     #[must_use]
-    pub fn without_pairs(self) -> Self {
+    pub fn without_rows(self) -> Self {
         Self {
             tables: Destination::Nowhere,
             ..self
@@ -840,7 +840,7 @@ impl Applier {
         let client = self
             .replicated
             .open_session(turn.index, entry, compatibility);
-        if !compatibility.fits() {
+        if !compatibility.is_compatible() {
             self.counters.sessions_of_other_services += 1;
         }
         if is_replier && let Some(nonce) = entry.request.session {

@@ -642,7 +642,7 @@ impl Replicated {
     ) {
         for partition in partitions {
             let earliest = effects.timers.get(partition);
-            self.effects.timers.follow(partition, earliest);
+            self.effects.timers.set_wakeup(partition, earliest);
         }
         self.effects.messages.append(&mut effects.messages);
     }
@@ -699,7 +699,7 @@ impl Replicated {
                 None
             } else if guard!(
                 "message-to-unfit-client",
-                !self.sessions.compatibility(client).fits()
+                !self.sessions.compatibility(client).is_compatible()
             ) {
                 // An older client might misinterpret the event, so it sees a gap instead.
                 None

@@ -257,7 +257,7 @@ impl ReplyWriter {
         send: &mut Transmit<'_>,
     ) {
         let to = self.responses.route(request.client);
-        send(to, write_drop_for(request.rid, &request.name()));
+        send(to, write_drop_for(request.rid, &request.reply_extensions()));
         counters.drops_sent += 1;
     }
 
@@ -402,7 +402,7 @@ impl ReplyWriter {
     }
 
     pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
-        if !self.feedback.is_fresh() {
+        if !self.feedback.has_unsent() {
             return;
         }
         self.feedback.flush(&mut |packet| {
@@ -443,7 +443,7 @@ fn respond(
             counters.replies_withheld += 1;
             return false;
         }
-        (None, None) => request.name(),
+        (None, None) => request.reply_extensions(),
         (Some(_), status) => Extensions {
             session: request.session,
             timing: origin.timing,
@@ -532,7 +532,7 @@ mod tests {
     fn answers_follow_new_settings_and_the_latest_epoch() {
         let mut reply_writer = reply_writer();
         let settings = Settings {
-            cluster: ClusterId::UNKNOWN.drawn(1),
+            cluster: ClusterId::UNKNOWN.complete_with(1),
             reply_max: 3,
             ..Settings::default()
         };

@@ -281,7 +281,7 @@ impl Retransmitter {
 
             // An event past the end of a truncated SACK is neither lost nor received. If it is
             // missing, a later SACK will say so.
-            if sack.lacks(flight.number) {
+            if sack.is_missing(flight.number) {
                 if flight.round == self.arrived {
                     arriving.push(flight);
                     continue;
@@ -327,8 +327,8 @@ impl Retransmitter {
 
             let cost = cost_of(number);
             // The client always accepts the event that its application is waiting for.
-            let has_room = (bytes + cost) as u64 <= sack.room || number == sack.taken + 1;
-            if !has_room || !self.window.admits(now, bytes, cost) || !self.budget.spend(cost) {
+            let has_space = (bytes + cost) as u64 <= sack.room || number == sack.taken + 1;
+            if !has_space || !self.window.admits(now, bytes, cost) || !self.budget.spend(cost) {
                 break;
             }
             chosen.push((number, cost));

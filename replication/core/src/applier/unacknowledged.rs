@@ -231,8 +231,8 @@ impl Unacknowledged {
         let queue = self.queues.get(&client)?;
         // Dropped events don't count in `bytes`, but may still occupy the client's buffer.
         let is_counted = queue.first() == queue.acknowledged + 1;
-        let has_room = is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
-        if !has_room {
+        let has_space = is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
+        if !has_space {
             return None;
         }
 

@@ -35,7 +35,7 @@ pub(super) struct Directory {
     /// The voters and their unicast request addresses.
     nodes: Vec<(NodeId, Address)>,
     group: Receivers,
-    group_stays: bool,
+    has_frontend: bool,
     /// Configured addresses, kept as a last resort across membership changes.
     seeds: Vec<Address>,
     /// Discovered addresses other than `seeds`, oldest first.
@@ -49,14 +49,14 @@ impl Directory {
         epoch: u64,
         nodes: Vec<(NodeId, Address)>,
         group: Receivers,
-        group_stays: bool,
+        has_frontend: bool,
     ) -> Self {
         let seeds = nodes.iter().map(|(_, address)| *address).collect();
         Self {
             epoch,
             nodes,
             group,
-            group_stays,
+            has_frontend,
             seeds,
             discovered: VecDeque::new(),
             names: Vec::new(),
@@ -91,7 +91,7 @@ impl Directory {
 
         let all = membership.members.values().map(|member| member.addresses);
         if let Receivers::Unicast(members) = &mut self.group
-            && !self.group_stays
+            && !self.has_frontend
         {
             // Learners need request bodies too.
             *members = all.clone().map(group_address).collect();
@@ -134,7 +134,7 @@ impl Directory {
     }
 
     pub(super) fn set_frontend(&mut self, frontend: Address) {
-        if self.group_stays {
+        if self.has_frontend {
             self.group = Receivers::Unicast(vec![frontend]);
         }
     }

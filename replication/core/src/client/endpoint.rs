@@ -45,7 +45,7 @@ pub struct Contacts {
     /// Where to send requests meant for all nodes.
     pub group: Receivers,
     /// Whether `group` is a gateway or router, and so independent of the membership.
-    pub group_stays: bool,
+    pub has_frontend: bool,
 }
 
 /// An action returned by [`Endpoint::poll_output`].
@@ -84,16 +84,16 @@ impl Endpoint {
             epoch,
             nodes,
             group,
-            group_stays,
+            has_frontend,
         } = contacts;
-        let directory = Directory::new(epoch, nodes, group, group_stays);
+        let directory = Directory::new(epoch, nodes, group, has_frontend);
 
         // A gateway must see every request, and its credits assume one operation per request.
-        let direct_reads = config.direct_reads && !group_stays;
-        let bundle_max = if group_stays { 1 } else { config.bundle_max };
+        let direct_reads = config.direct_reads && !has_frontend;
+        let bundle_max = if has_frontend { 1 } else { config.bundle_max };
         let delivery = match directory.group() {
             Receivers::Multicast(_) => Delivery::Multicast,
-            Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
+            Receivers::Unicast(_) if has_frontend => Delivery::Forwarder,
             Receivers::Unicast(_) => Delivery::List,
         };
         let probing = if config.sessions {

@@ -471,7 +471,7 @@ impl World {
                 .map(|node| (NodeId(*node), at(*node)))
                 .collect(),
             group: Receivers::Unicast(nodes.iter().map(|node| group_at(*node)).collect()),
-            group_stays: false,
+            has_frontend: false,
         };
         let endpoint = Endpoint::new(config, contacts, 7);
         Self {

@@ -71,12 +71,12 @@ impl<T> Lanes<T> {
         let Some(long) = self.long.front() else {
             return self.short.pop_front();
         };
-        if !self.short.is_empty() && self.turns.is_short_next(long.packets) {
-            self.turns.short_passed();
+        if !self.short.is_empty() && self.turns.may_overtake(long.packets) {
+            self.turns.on_overtaken();
             return self.short.pop_front();
         }
 
-        self.turns.long_taken();
+        self.turns.on_large_sent();
         self.long.pop_front().map(|long| long.queued)
     }
 }

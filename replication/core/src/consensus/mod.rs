@@ -293,8 +293,8 @@ impl Consensus {
     }
 
     /// Drops WAL-only entries up to `index`, executed or not.
-    pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
-        self.log_mut().forget_journal_up_to(index);
+    pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
+        self.log_mut().forget_wal_up_to(index);
         // Before campaigning, `raft` reads all entries after `applied`, and panics if one is gone.
         let forgotten = self.log().oldest() - 1;
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
@@ -623,12 +623,12 @@ impl Consensus {
     }
 
     /// Whether this node is collecting pre-votes.
-    pub fn is_asking(&self) -> bool {
+    pub fn is_pre_candidate(&self) -> bool {
         self.raft.state == StateRole::PreCandidate
     }
 
     /// Forgets a leader that may have failed, so that this node can vote again.
-    pub fn doubt_leader(&mut self) {
+    pub fn forget_leader(&mut self) {
         if !self.is_leader() {
             self.raft.leader_id = INVALID_ID;
             self.raft.election_elapsed = 0;
@@ -637,8 +637,8 @@ impl Consensus {
     }
 
     /// Abandons a pre-vote so that another candidate can win.
-    pub fn give_way(&mut self) {
-        if self.is_asking() {
+    pub fn abandon_pre_vote(&mut self) {
+        if self.is_pre_candidate() {
             self.raft.become_follower(self.term(), INVALID_ID);
             self.after_step();
         }
@@ -647,7 +647,7 @@ impl Consensus {
     /// Returns the election term and vote request, if campaigning. With `transfer`, voters may
     /// grant it even though they still have a leader.
     pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
-        let pre = self.is_asking();
+        let pre = self.is_pre_candidate();
         if !pre && self.raft.state != StateRole::Candidate {
             return None;
         }
@@ -743,7 +743,7 @@ impl Consensus {
     }
 
     /// Marks all followers as active, so that the leader passes its next quorum check.
-    pub fn exempt_followers(&mut self) {
+    pub fn mark_followers_active(&mut self) {
         for (_, progress) in self.raft.mut_prs().iter_mut() {
             progress.recent_active = true;
         }
@@ -751,7 +751,7 @@ impl Consensus {
 
     /// Resets a follower's election timer when its leader is known to be alive by other means.
     /// Otherwise `raft` would grant votes once it expires.
-    pub fn exempt_leader(&mut self) {
+    pub fn reset_election_timer(&mut self) {
         if self.other_leader().is_some() {
             self.raft.election_elapsed = 0;
         }

@@ -204,7 +204,7 @@ impl RequestHead {
 
     /// The header extensions that match a reply to this request.
     #[inline]
-    pub fn name(&self) -> Extensions {
+    pub fn reply_extensions(&self) -> Extensions {
         let entry_index = match self.nonce {
             0 => None,
             nonce => Some(nonce),
@@ -322,7 +322,7 @@ impl Entry {
 
     /// Whether the body travels with the entry in every mode, because it doesn't come from a
     /// client.
-    pub fn brings_body(&self) -> bool {
+    pub fn has_inline_body(&self) -> bool {
         matches!(
             self.kind,
             EntryKind::Membership | EntryKind::Settings | EntryKind::Tick
@@ -330,7 +330,7 @@ impl Entry {
     }
 
     /// Whether `body` is well-formed for this kind of entry.
-    pub fn fits_body(&self, body: &[u8]) -> bool {
+    pub fn is_valid_body(&self, body: &[u8]) -> bool {
         match self.kind {
             EntryKind::Membership => Membership::parse(body).is_some(),
             EntryKind::Settings => {

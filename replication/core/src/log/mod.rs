@@ -96,9 +96,9 @@ impl From<&LogRecord> for StoredRecord {
 pub struct Log {
     records: VecDeque<LogRecord>,
     /// Terms of the WAL-only entries that directly precede `records`.
-    journaled: Terms,
+    in_wal: Terms,
     /// The WAL holds the entries after this index. [`LogIndex::MAX`] if there is no WAL.
-    journal_base: LogIndex,
+    wal_base: LogIndex,
     read_cache: ReadCache,
     /// Log time of the last entry before `records`.
     compacted_time: Instant,
@@ -126,8 +126,8 @@ impl Log {
         let (base_index, _) = compacted;
         Self {
             records: VecDeque::new(),
-            journaled: Terms::after(compacted),
-            journal_base: LogIndex::MAX,
+            in_wal: Terms::after(compacted),
+            wal_base: LogIndex::MAX,
             read_cache: ReadCache::default(),
             compacted_time: Instant::ZERO,
             offsets: VecDeque::new(),
@@ -144,7 +144,7 @@ impl Log {
     /// Sets the term, vote and commit index that the next `raft` instance starts from.
     pub fn resume_from(&mut self, hard_state: HardState, commit: LogIndex) {
         self.initial_hard_state = hard_state;
-        self.initial_commit = commit.max(self.journaled.last());
+        self.initial_commit = commit.max(self.in_wal.last());
     }
 
     /// Sets the settings in effect at the start of the log.
@@ -156,32 +156,28 @@ impl Log {
     }
 
     /// Sets whether the entries are also written to a WAL. The log must be empty.
-    pub fn with_journal(self, has_journal: bool) -> Self {
+    pub fn with_wal(self, has_wal: bool) -> Self {
         Self {
-            journal_base: if has_journal {
-                self.last()
-            } else {
-                LogIndex::MAX
-            },
+            wal_base: if has_wal { self.last() } else { LogIndex::MAX },
             ..self
         }
     }
 
     /// Extends an empty log backwards with older entries from the WAL.
     ///
-    /// This is a no-op unless `journal` contains the entry just before the start of the log. The
+    /// This is a no-op unless `wal` contains the entry just before the start of the log. The
     /// added entries are only good for sending to peers, because their membership and settings are
     /// unknown.
-    pub fn with_earlier(self, journal: &Terms) -> Self {
-        if journal.term_at(self.last()) != Some(self.last_term()) {
+    pub fn with_earlier(self, wal: &Terms) -> Self {
+        if wal.term_at(self.last()) != Some(self.last_term()) {
             return self;
         }
 
-        let mut journaled = journal.clone();
-        journaled.truncate(self.last() + 1);
+        let mut in_wal = wal.clone();
+        in_wal.truncate(self.last() + 1);
         Self {
-            journal_base: journaled.base().0,
-            journaled,
+            wal_base: in_wal.base().0,
+            in_wal,
             ..self
         }
     }
@@ -277,24 +273,24 @@ impl Log {
 
     /// Index of the first entry in the WAL or in memory, or of the next entry if there is none.
     pub fn oldest(&self) -> LogIndex {
-        self.journaled.base().0 + 1
+        self.in_wal.base().0 + 1
     }
 
     /// Index of the first entry in memory, or of the next entry if there is none.
     pub fn first(&self) -> LogIndex {
-        self.journaled.last() + 1
+        self.in_wal.last() + 1
     }
 
     /// Index of the last entry, or 0 for a new log.
     pub fn last(&self) -> LogIndex {
-        self.journaled.last() + self.records.len() as u64
+        self.in_wal.last() + self.records.len() as u64
     }
 
     /// Term of the last entry, or 0 for a new log.
     pub fn last_term(&self) -> Term {
         self.records
             .back()
-            .map_or_else(|| self.journaled.last_term(), |record| record.term)
+            .map_or_else(|| self.in_wal.last_term(), |record| record.term)
     }
 
     /// The entry at `index`, if it is in memory.
@@ -311,7 +307,7 @@ impl Log {
         if let Some(record) = self.get(index) {
             return Some(record);
         }
-        if !self.is_only_in_journal(index) {
+        if !self.is_only_in_wal(index) {
             return None;
         }
 
@@ -320,7 +316,7 @@ impl Log {
 
     /// Like [`read`](Self::read), but never queues a WAL read.
     pub(crate) fn get_cached(&self, index: LogIndex) -> Option<&LogRecord> {
-        if self.is_only_in_journal(index) {
+        if self.is_only_in_wal(index) {
             self.read_cache.peek(index)
         } else {
             self.get(index)
@@ -328,14 +324,14 @@ impl Log {
     }
 
     /// Whether the entry at `index` is in the WAL but not in memory.
-    pub fn is_only_in_journal(&self, index: LogIndex) -> bool {
+    pub fn is_only_in_wal(&self, index: LogIndex) -> bool {
         (self.oldest()..self.first()).contains(&index)
     }
 
     /// Term of the entry at `index`, if that is within `oldest() - 1..=last()`.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index < self.first() {
-            self.journaled.term_at(index)
+            self.in_wal.term_at(index)
         } else {
             self.get(index).map(|record| record.term)
         }
@@ -478,8 +474,8 @@ impl Log {
             let Some(record) = self.records.pop_front() else {
                 break;
             };
-            if index > self.journal_base {
-                self.journaled.put(index, [record.term]);
+            if index > self.wal_base {
+                self.in_wal.put(index, [record.term]);
             } else {
                 self.forget_up_to((index, record.term));
             }
@@ -521,7 +517,7 @@ impl Log {
             "exactly the entries of the log set its memberships and settings"
         );
 
-        let is_readable = self.oldest() == first || self.oldest() > self.journal_base;
+        let is_readable = self.oldest() == first || self.oldest() > self.wal_base;
         invariant!(
             is_readable,
             "every entry that the log offers is in memory or in the WAL"
@@ -531,7 +527,7 @@ impl Log {
 
     #[inline]
     fn forget_up_to(&mut self, (index, term): (LogIndex, Term)) {
-        self.journaled.compact((index, term));
+        self.in_wal.compact((index, term));
         self.memberships.compact(index);
         self.settings.compact(index);
     }
@@ -540,29 +536,29 @@ impl Log {
 /// Access to WAL-only entries.
 impl Log {
     /// Records that the WAL no longer holds the entries up to `index`.
-    pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
-        self.journal_base = self.journal_base.max(index);
+    pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
+        self.wal_base = self.wal_base.max(index);
         let index = index.min(self.first() - 1);
-        if let Some(term) = self.journaled.term_at(index) {
+        if let Some(term) = self.in_wal.term_at(index) {
             self.forget_up_to((index, term));
         }
     }
 
     /// Dequeues the oldest WAL read that [`Self::read`] has requested.
-    pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
+    pub(crate) fn pop_pending_read(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
         self.read_cache
             .pop_pending(|index| readable.contains(&index))
     }
 
     /// Whether any WAL reads are queued.
-    pub(crate) fn has_wishes(&self) -> bool {
+    pub(crate) fn has_pending_reads(&self) -> bool {
         self.read_cache.has_pending()
     }
 
     /// Whether the read queue is full, in which case [`Self::read`] may have missed without
     /// queueing a read.
-    pub(crate) fn drops_wishes(&self) -> bool {
+    pub(crate) fn is_read_queue_full(&self) -> bool {
         self.read_cache.is_full()
     }
 
@@ -579,14 +575,14 @@ impl Log {
         // Later records may not be committed.
         let records = (first..self.first())
             .zip(records)
-            .map(|(index, record)| LogRecord::of_stored(now, index, record))
+            .map(|(index, record)| LogRecord::from_stored(now, index, record))
             .collect::<Result<Vec<_>, _>>()?;
 
         let has_wrong_term =
             |(index, record): (LogIndex, &LogRecord)| self.term_at(index) != Some(record.term);
         if records.is_empty()
             || guard!(
-                "journal-read-of-other-term",
+                "wal-read-of-other-term",
                 (first..).zip(&records).any(has_wrong_term)
             )
         {
@@ -615,7 +611,7 @@ impl LogRecord {
     ///
     /// # Errors
     /// [`storage::StorageError::Damaged`] if the record is malformed.
-    pub fn of_stored(
+    pub fn from_stored(
         now: Instant,
         index: LogIndex,
         record: StoredRecord,
@@ -624,7 +620,7 @@ impl LogRecord {
         let damaged = |what: &str| storage::StorageError::Damaged(format!("entry {index} {what}"));
         let entry = Entry::parse(&entry).ok_or_else(|| damaged("does not parse"))?;
 
-        let has_body = entry.needs_body() || entry.brings_body();
+        let has_body = entry.needs_body() || entry.has_inline_body();
         let body_len = if has_body {
             entry.request.body_len as usize
         } else {
@@ -636,7 +632,7 @@ impl LogRecord {
                 body.len()
             )));
         }
-        if !entry.fits_body(&body) {
+        if !entry.is_valid_body(&body) {
             return Err(damaged("has a body that does not parse"));
         }
 
@@ -787,9 +783,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_leave_the_memory_stay_in_reach_until_the_journal_drops_them() {
+    fn entries_that_leave_the_memory_stay_in_reach_until_the_wal_drops_them() {
         let mut log = Log {
-            journal_base: 0,
+            wal_base: 0,
             ..log_of(&[1, 2, 3, 4])
         };
         let stored = |record: &LogRecord| StoredRecord {
@@ -811,7 +807,7 @@ mod tests {
             (log.oldest(), log.first(), log.term_at(1), log.read(1)),
             (1, 3, Some(7), None)
         );
-        assert_eq!(log.take_wish(), Some(1));
+        assert_eq!(log.pop_pending_read(), Some(1));
 
         for wrong in [
             vec![],
@@ -829,7 +825,7 @@ mod tests {
             Some(Digest(2))
         );
 
-        log.forget_journal_up_to(3);
+        log.forget_wal_up_to(3);
         assert_eq!((log.oldest(), log.read(2)), (3, None));
 
         log.compact(

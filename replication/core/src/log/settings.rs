@@ -356,7 +356,7 @@ impl Settings {
     /// # Errors
     /// See [`SettingError`].
     pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
-        if key == 0 || ClientKey::is_of_owner(key) {
+        if key == 0 || ClientKey::is_owner(key) {
             return Err(SettingError::Irrevocable { key });
         }
 
@@ -588,7 +588,7 @@ mod tests {
         assert!(!sample().with_service_version(0).is_complete());
         assert!(
             !Settings {
-                cluster: ClusterId::of_origin(7),
+                cluster: ClusterId::from_origin(7),
                 ..sample()
             }
             .is_complete()

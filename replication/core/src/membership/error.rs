@@ -26,7 +26,7 @@ pub enum ChangeError {
     Elsewhere(MemberId, Address),
     /// A node applied to replace this member, which is still running.
     #[error("the leader still hears {0:?} at {1}; stop that process if this one is to replace it")]
-    StillRuns(MemberId, Address),
+    StillRunning(MemberId, Address),
     /// The node was added or removed after the request was made.
     #[error("the group has added or removed {0} meanwhile")]
     Outdated(NodeId),
@@ -35,7 +35,7 @@ pub enum ChangeError {
     AddressTaken(MemberId),
     /// Another change is in progress.
     #[error("another membership change is in progress; try again when it is complete")]
-    UnderWay,
+    InProgress,
     /// The change would remove the last voter.
     #[error("{0:?} is the last voter, and a group needs at least one; add another voter first")]
     LastVoter(MemberId),

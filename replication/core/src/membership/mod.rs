@@ -347,7 +347,7 @@ impl Membership {
         self
     }
 
-    /// Starts promoting a learner. The result is joint until [`Self::settled`].
+    /// Starts promoting a learner. The result is joint until [`Self::leave_joint`].
     pub fn promoting(&self, id: MemberId) -> Result<Self, ChangeError> {
         self.ensure_not_joint()?;
         let mut next = self.next();
@@ -362,7 +362,7 @@ impl Membership {
     }
 
     /// Removes a member or an awaited node. For a voter, the result is joint until
-    /// [`Self::settled`].
+    /// [`Self::leave_joint`].
     pub fn without(&self, node: NodeId) -> Result<Self, ChangeError> {
         self.ensure_not_joint()?;
         let mut next = self.next();
@@ -443,7 +443,7 @@ impl Membership {
     }
 
     /// Completes a joint membership, or returns `None` if it isn't joint.
-    pub fn settled(&self) -> Option<Self> {
+    pub fn leave_joint(&self) -> Option<Self> {
         if !self.is_joint() {
             return None;
         }
@@ -528,7 +528,7 @@ impl Membership {
 
     fn ensure_not_joint(&self) -> Result<(), ChangeError> {
         if guard!("change-while-joint", self.is_joint()) {
-            Err(ChangeError::UnderWay)
+            Err(ChangeError::InProgress)
         } else {
             Ok(())
         }

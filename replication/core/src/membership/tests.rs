@@ -33,10 +33,13 @@ fn a_node_is_replaced_step_by_step() {
     assert!(joint.is_joint());
     assert_eq!(joint.outgoing().count(), 3);
     assert_eq!(joint.incoming().count(), 2);
-    assert_eq!(joint.without(NodeId(2)), Err(ChangeError::UnderWay));
+    assert_eq!(joint.without(NodeId(2)), Err(ChangeError::InProgress));
 
-    let two = joint.settled().unwrap();
-    assert_eq!((two.epoch, two.is_joint(), two.settled()), (3, false, None));
+    let two = joint.leave_joint().unwrap();
+    assert_eq!(
+        (two.epoch, two.is_joint(), two.leave_joint()),
+        (3, false, None)
+    );
     assert!(two.was_removed(id(3, 1)) && !two.was_removed(id(3, 2)) && !two.was_removed(id(1, 1)));
 
     let (new, learning) = two
@@ -56,14 +59,14 @@ fn a_node_is_replaced_step_by_step() {
         "both majorities are needed"
     );
 
-    let done = joint.settled().unwrap();
+    let done = joint.leave_joint().unwrap();
     assert!(quorum(&done, &[1, 3]) && done.has_three_voters());
     assert_eq!(done.epoch, 6);
 }
 
 #[test]
 fn a_learner_gets_a_later_incarnation_than_both_it_and_the_group_know() {
-    let two = three().without(NodeId(3)).unwrap().settled().unwrap();
+    let two = three().without(NodeId(3)).unwrap().leave_joint().unwrap();
     for (node, after, expected) in [(3, 0, 2), (3, 5, 6), (4, 5, 6)] {
         let (new, _) = two
             .with_learner(NodeId(node), addresses(node), true, Incarnation(after))
@@ -147,7 +150,7 @@ fn a_node_that_continues_alone_has_removed_the_others() {
 
 #[test]
 fn a_new_group_accepts_no_member_of_the_old_one() {
-    let old = three().without(NodeId(3)).unwrap().settled().unwrap();
+    let old = three().without(NodeId(3)).unwrap().leave_joint().unwrap();
     let new = old.for_new_group([1, 3, 4].map(|node| (NodeId(node), addresses(node))));
     assert_eq!(
         new.voters().collect::<Vec<_>>(),
@@ -182,7 +185,7 @@ fn boot_ids_are_encoded_and_end_with_their_members() {
     );
     assert_eq!(Membership::parse(&first.emit()), Some(first.clone()));
 
-    let two = first.without(NodeId(3)).unwrap().settled().unwrap();
+    let two = first.without(NodeId(3)).unwrap().leave_joint().unwrap();
     assert_eq!(two.boot_ids.len(), 2);
 }
 
@@ -216,7 +219,7 @@ fn memberships() -> impl Strategy<Value = Membership> {
                 2 => membership
                     .of_node(NodeId(node))
                     .and_then(|(id, _)| membership.promoting(id).ok()),
-                _ => membership.settled(),
+                _ => membership.leave_joint(),
             };
             membership = next.unwrap_or(membership);
         }
@@ -263,7 +266,7 @@ proptest! {
                 .ok(),
             1 => membership.without(NodeId(node)).ok(),
             2 => membership.of_node(NodeId(node)).and_then(|(id, _)| membership.promoting(id).ok()),
-            _ => membership.settled(),
+            _ => membership.leave_joint(),
         };
         let Some(next) = next else { return Ok(()) };
         prop_assert_eq!(next.epoch, membership.epoch + 1);

@@ -115,8 +115,8 @@ impl Append {
                 None
             };
             let is_body_valid = match &body {
-                Some(body) => entry.fits_body(body),
-                None => !entry.brings_body(),
+                Some(body) => entry.is_valid_body(body),
+                None => !entry.has_inline_body(),
             };
             if !is_body_valid {
                 return Err(MessageError::BadValue("entry's own body"));

@@ -23,8 +23,8 @@ use r2p2::wire::Packet;
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Fetch, FetchItem, ForwardIds, ITEMS_MAX, PIECE_LEN, Piece};
 pub use hovercraft_multicast::message::{
-    APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures,
-    MessageError, NUMBER_MAX, Reject, VERSION,
+    APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope,
+    MemberProgress, MessageError, NUMBER_MAX, Reject, VERSION,
 };
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
@@ -34,7 +34,7 @@ pub use snapshot::{
     Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing,
 };
 
-use crate::id::{LogIndex, Program, Term};
+use crate::id::{BuildInfo, LogIndex, Term};
 use crate::membership::Membership;
 pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
@@ -264,11 +264,11 @@ impl Message {
 
     /// Encodes the message.
     pub fn emit(&self, envelope: &Envelope) -> Vec<u8> {
-        self.emit_behind(0, envelope)
+        self.emit_with_headroom(0, envelope)
     }
 
     /// Encodes the message after `headroom` bytes reserved for the packet header.
-    pub(crate) fn emit_behind(&self, headroom: usize, envelope: &Envelope) -> Vec<u8> {
+    pub(crate) fn emit_with_headroom(&self, headroom: usize, envelope: &Envelope) -> Vec<u8> {
         // An exactly full `Vec` converts to a packet without another allocation.
         let len = match self {
             Self::Append(append) => append.encoded_len(),
@@ -277,7 +277,7 @@ impl Message {
             Self::ReadAck(_) => ReadAck::LEN,
             _ => USUAL_LEN,
         };
-        let mut to = Writer::behind(headroom, ENVELOPE_LEN + len);
+        let mut to = Writer::with_headroom(headroom, ENVELOPE_LEN + len);
         envelope.write(self.kind(), &mut to);
 
         match self {
@@ -591,7 +591,7 @@ fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
 fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
     let index = from.number()?;
     let replies = from.u64()?;
-    let program = Program {
+    let program = BuildInfo {
         version: from.u32()?,
         build: from.u64()?,
     };

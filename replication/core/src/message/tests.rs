@@ -380,7 +380,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                     replies,
                     state,
                     is_of_tables: build % 2 == 1,
-                    program: Program { version, build },
+                    program: BuildInfo { version, build },
                 })
             }
         ),
@@ -396,7 +396,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 fn any_of_aggregator() -> impl Strategy<Value = Message> {
     let number = || 0..NUMBER_MAX;
     let figures =
-        (1..=NodeId::MAX, number(), number()).prop_map(|(node, matched, applied)| Figures {
+        (1..=NodeId::MAX, number(), number()).prop_map(|(node, matched, applied)| MemberProgress {
             tag: !matched,
             id: MemberId::new(NodeId(node), Incarnation(1)),
             matched,

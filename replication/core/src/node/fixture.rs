@@ -11,7 +11,7 @@ use r2p2::{Address, DigestKey, Instant};
 use super::context::Context;
 use super::output::{Destination, Outbox, Output};
 use super::peers::{Peers, Received};
-use super::replica::wal::Wal;
+use super::replica::wal::WalTracker;
 use super::replica::{Duty, Replica};
 use super::requests::bodies::Bodies;
 use super::requests::execution::Execution;
@@ -69,7 +69,7 @@ impl Parts {
         let mut out = Outbox::new(&config);
         let log = Log::new(group())
             .with_settings(settings())
-            .with_journal(config.durable);
+            .with_wal(config.durable);
         let mut replica = Replica::new(
             &config,
             log,
@@ -90,13 +90,13 @@ impl Parts {
         while out.pop().is_some() {}
 
         let mut snapshots = Snapshots::new(START, &config, None);
-        snapshots.resume(Wal::default());
+        snapshots.resume(WalTracker::default());
         Self {
             peers,
             snapshots,
             intake: Intake::new(START, &config, classify),
             execution: Execution::new(&config, Some(replica.raft().log())),
-            bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
+            bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.sessionless)),
             replica,
             out,
             config,
@@ -231,7 +231,7 @@ impl Parts {
         };
 
         let counted = leader
-            .note_ack(
+            .record_ack(
                 from,
                 &ack,
                 &mut Context::new(now, self.replica.raft(), &mut self.out),

@@ -8,7 +8,7 @@
 //! The driver runs a loop with three steps:
 //!
 //! 1. Pass in any number of inputs: datagrams ([`Node::handle_client_packet`],
-//!    [`Node::handle_peer_packet`]), process exits ([`Node::handle_peer_gone`]), timeouts
+//!    [`Node::handle_peer_packet`]), process exits ([`Node::handle_peer_exit`]), timeouts
 //!    ([`Node::handle_timeout`]) and [completions](#completions).
 //! 2. Call [`Node::poll_output`] and execute the outputs until it returns [`Output::Timeout`]. The
 //!    inputs are processed as a batch, with one proposal, one Append and one acknowledgement.
@@ -40,7 +40,7 @@
 //!   them. Direct reads complete with [`Node::handle_executed_reads`], state hashes with
 //!   [`Node::handle_digest`] and snapshots with [`Node::handle_snapshot_store`].
 //! - [`Output::SnapshotStore`] goes to a [`SnapshotStore`](crate::snapshot::SnapshotStore) or the
-//!   [`Journal`], and completes with [`Node::handle_snapshot_store`]. It may be slow and must not
+//!   [`Wal`], and completes with [`Node::handle_snapshot_store`]. It may be slow and must not
 //!   block the network.
 //!
 //! # Invariants
@@ -131,12 +131,12 @@ use crate::membership::{Addresses, HostName, Membership};
 use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
-use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
+use crate::storage::{DiskSpace, MemoryWal, StorageError, Stored, Wal};
 
 pub use hovercraft_multicast::CounterValue;
 pub use output::histogram::Histogram;
 pub use output::status::{
-    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, NotReady, PeerStatus, Queue,
+    Damage, DiskShortage, DivergenceReport, ElectionStatus, LAG_MAX, NotReady, PeerStatus, Queue,
     QuotaStatus, STALL_MAX, StatusReport, Waits,
 };
 pub use output::{
@@ -179,12 +179,12 @@ impl Node {
             config,
             classify,
             Stored::default(),
-            &mut MemoryJournal::default(),
+            &mut MemoryWal::default(),
         )
         .expect("an empty store is valid")
     }
 
-    /// Creates a node from its stored state, reading log records from `journal`.
+    /// Creates a node from its stored state, reading log records from `wal`.
     ///
     /// The applier must start with an empty service. It installs the snapshot, if any
     /// ([`Work::Install`]), and replays the log: immediately up to the last stored state hash, and
@@ -208,12 +208,12 @@ impl Node {
         config: NodeConfig,
         classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
-        journal: &mut dyn Journal,
+        wal: &mut dyn Wal,
     ) -> Result<Self, StorageError> {
         let config = &Arc::new(config);
         let mut out = Outbox::new(config);
         let mut restoration = Restoration::new(now, config, stored.clone())?;
-        restoration.read(now, journal)?;
+        restoration.read(now, wal)?;
 
         let is_complete = restoration.needed().is_none();
         let (restored, state) = if !is_complete {
@@ -246,7 +246,7 @@ impl Node {
                 let Deadline { at, reason } = self.deadline();
                 return Output::Timeout(at, reason);
             }
-            self.settle(now);
+            self.process_batch(now);
         }
     }
 
@@ -255,7 +255,7 @@ impl Node {
     /// The simulator uses this to verify that the fast path loses no work. Only client probes,
     /// snapshots, checkpoints, compaction and the rejection of expired requests may be deferred
     /// until the next input or tick.
-    pub fn unsettle(&mut self) {
+    pub fn leave_fast_path(&mut self) {
         self.parts.leave_fast_path();
     }
 
@@ -276,7 +276,7 @@ impl Node {
     }
 
     /// Processes all inputs since the last call as one batch.
-    fn settle(&mut self, now: Instant) {
+    fn process_batch(&mut self, now: Instant) {
         let parts = &mut self.parts;
         parts.now = now;
 
@@ -358,7 +358,7 @@ impl Node {
         }
 
         if now >= arrived + STALE_AFTER {
-            self.parts.follower.note_behind(now);
+            self.parts.follower.mark_lagging(now);
         }
         self.parts.has_work = true;
         // A follower may leave multicast requests in the socket until an Append arrives
@@ -366,7 +366,7 @@ impl Node {
         let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
         self.parts
             .load
-            .note_socket_wait(now, now.since(arrived), is_load);
+            .record_socket_wait(now, now.since(arrived), is_load);
 
         let parts = &mut self.parts;
         let mut incoming = parts.intake.handle_packet(
@@ -439,7 +439,9 @@ impl Node {
             }
             (Received::Fragment, _) => {
                 if let Some(member) = parts.peers.member_at(from) {
-                    parts.election.note_packet(now, member, &mut parts.replica);
+                    parts
+                        .election
+                        .record_packet(now, member, &mut parts.replica);
                 }
             }
             (Received::RosterUpdate, _) => {
@@ -455,7 +457,7 @@ impl Node {
     ///
     /// Pass in all datagrams received from that process first. The notification is only a hint: the
     /// node suspects the process until it hears from it again.
-    pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
+    pub fn handle_peer_exit(&mut self, now: Instant, member: MemberId, boot_id: u64) {
         if self.is_stopped() || matches!(self.state, State::Unreplicated) {
             return;
         }
@@ -520,7 +522,7 @@ impl Node {
             return true;
         }
 
-        self.parts.replica.hurry_hashes();
+        self.parts.replica.flush_hashes();
         self.parts
             .execution
             .confirm_before_stop(context!(self.parts))
@@ -578,7 +580,7 @@ impl Node {
             return;
         }
 
-        self.parts.load.note_applied(at, index);
+        self.parts.load.record_applied(at, index);
         match self.state {
             State::Running => replication::handle_applied(&mut self.parts, at, index),
             State::Unreplicated | State::Repairing(_) => {
@@ -906,7 +908,7 @@ impl Node {
     pub fn missing_for_snapshot(&self) -> u64 {
         self.parts
             .transfer
-            .missing_room(self.parts.snapshots.disk())
+            .missing_space(self.parts.snapshots.disk())
     }
 
     /// Sets the configured or resolved addresses of `node`.
@@ -1007,7 +1009,7 @@ impl Node {
     ///
     /// This is the case if no leader is known, a member was never heard from, or this node leads
     /// and a follower is silent.
-    pub fn misses_a_member(&self, now: Instant) -> bool {
+    pub fn has_unreachable_member(&self, now: Instant) -> bool {
         self.report().misses_a_member(now)
     }
 
@@ -1076,7 +1078,7 @@ impl Node {
     /// Returns the load signal to [stamp](r2p2::wire::stamp) on replies: the geometric mean of
     /// recent socket delays, encoded in 6 bits.
     pub fn load(&self) -> Mark {
-        self.parts.load.stated()
+        self.parts.load.reported()
     }
 
     /// Returns the counters accumulated since startup.

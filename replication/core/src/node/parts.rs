@@ -15,13 +15,13 @@ use crate::node::admin::report::Report;
 use crate::node::context::context;
 use crate::node::output::Outbox;
 use crate::node::output::deadline::Deadline;
-use crate::node::output::status::{MissingRoom, Queue};
+use crate::node::output::status::{DiskShortage, Queue};
 use crate::node::peers::Peers;
 use crate::node::recovery::repair::{Repair, RepairSource};
 use crate::node::recovery::restore::Restored;
 use crate::node::recovery::scrubber::Scrubber;
 use crate::node::replica::log_reader::LogReader;
-use crate::node::replica::wal::Wal;
+use crate::node::replica::wal::WalTracker;
 use crate::node::replica::{Duty, Replica};
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
@@ -156,11 +156,11 @@ impl Parts {
         self.init(stored, wal);
     }
 
-    fn init(&mut self, stored: Stored, wal: Wal) {
+    fn init(&mut self, stored: Stored, wal: WalTracker) {
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
         {
-            self.replica.await_snapshot_in_journal();
+            self.replica.await_snapshot_in_wal();
         }
 
         let log = self.replica.raft().log();
@@ -245,11 +245,13 @@ impl Parts {
     #[inline]
     fn handle_duty(&mut self, duty: Duty) {
         match (duty, &mut self.leader) {
-            (Duty::Probe { to, prev }, Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
-            (Duty::Heartbeat, Some(leader)) => leader.replicator_mut().owe_heartbeat(),
+            (Duty::Probe { to, prev }, Some(leader)) => {
+                leader.replicator_mut().schedule_probe(to, prev)
+            }
+            (Duty::Heartbeat, Some(leader)) => leader.replicator_mut().schedule_heartbeat(),
             (Duty::Probe { .. } | Duty::Heartbeat, None) => {}
-            (Duty::Acknowledge, _) => self.follower.owe_ack(),
-            (Duty::AnswerHeartbeat, _) => self.follower.owe_heartbeat_ack(),
+            (Duty::Acknowledge, _) => self.follower.schedule_ack(),
+            (Duty::AnswerHeartbeat, _) => self.follower.schedule_heartbeat_ack(),
             (Duty::Reject { to, term, reject }, _) => {
                 let mut ack = self.follower.make_ack(
                     &self.replica,
@@ -287,7 +289,7 @@ impl Parts {
         let raft = self.replica.raft();
         let applied = self.execution.applied();
 
-        self.election.follow_role(previous, context!(self));
+        self.election.on_role_change(previous, context!(self));
         self.follower.reset();
         self.bodies.forget_missing();
         self.reads.restart_queries();
@@ -301,13 +303,13 @@ impl Parts {
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, previous_term, leader.time(now));
             self.election
-                .note_stall_as_leader(now.since(self.next_tick));
+                .record_stall_as_leader(now.since(self.next_tick));
         }
 
         if raft.is_leader() {
             self.follower.drop_pending();
             self.bodies.expire(now, true, &mut self.out);
-            let time = self.time.begin_to_lead(now, raft.log(), applied);
+            let time = self.time.become_leader(now, raft.log(), applied);
             let leader = self.leader.insert(Leader::new(
                 now,
                 &self.config,
@@ -446,15 +448,15 @@ impl Parts {
             .last()
             .map_or(0, |info| info.index);
         let disk = self.snapshots.disk();
-        let missing_room = MissingRoom::find(
-            self.transfer.missing_room(disk),
+        let missing_space = DiskShortage::find(
+            self.transfer.missing_space(disk),
             self.snapshots.missing_for_file(),
             disk.missing_for_others(),
         );
 
         Report {
             snapshot,
-            missing_room,
+            missing_space,
             repair,
             config: &self.config,
             raft: self.raft(),

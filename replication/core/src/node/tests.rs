@@ -12,7 +12,7 @@ use super::fixture::{addresses, append, blanks, group, member, settings};
 use super::snapshots::Meta;
 use crate::applier::Work;
 use crate::applier::digests::StateDigest;
-use crate::config::{Mode, NodeConfig, Program};
+use crate::config::{BuildInfo, Mode, NodeConfig};
 use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
@@ -27,9 +27,9 @@ use crate::snapshot::{
     MemorySnapshotStore, Reader, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
     SnapshotStoreWork,
 };
-use crate::storage::MemoryJournal;
+use crate::storage::MemoryWal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
-use crate::table::carry_out;
+use crate::table::execute_work;
 
 const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
 
@@ -229,7 +229,7 @@ fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
 
 /// A batch that compacts its own records makes the WAL unreadable.
 #[test]
-fn the_journal_is_compacted_only_up_to_its_last_record() {
+fn the_wal_is_compacted_only_up_to_its_last_record() {
     let mut core = Core::new(&[1, 1, 1], 2);
     let (info, mut source) = snapshot(6, 2, 2);
     core.hear_behind(6);
@@ -245,9 +245,9 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
             let Output::SnapshotStore(work) = output else {
                 continue;
             };
-            match carry_out(
+            match execute_work(
                 &mut core.snapshot_store,
-                (&mut MemoryJournal::default(), None),
+                (&mut MemoryWal::default(), None),
                 work,
             )
             .unwrap()
@@ -475,7 +475,7 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
         };
         head.identity = parts.bodies.identity_of(&head, &body);
         if was_ordered {
-            let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
+            let mut in_snapshot = SessionlessDedup::new(parts.config.limits.sessionless);
             in_snapshot.remember(core.now, SESSIONLESS, head.identity);
             parts
                 .bodies
@@ -506,7 +506,7 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
 }
 
 #[test]
-fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
+fn a_restarted_node_continues_from_the_newer_of_snapshot_and_wal() {
     let (info, mut snapshot_store) = snapshot(3, 2, 4);
     let meta = snapshot_store.open(info.id).unwrap().unwrap().meta;
     let hard_state = HardState {
@@ -641,10 +641,10 @@ fn restarted(
     base: (LogIndex, Term),
     records: Vec<StoredRecord>,
 ) -> Result<Node, StorageError> {
-    let mut journal = MemoryJournal::default();
-    journal.put_compacted(base);
+    let mut wal = MemoryWal::default();
+    wal.put_compacted(base);
     for (index, record) in (base.0 + 1..).zip(records) {
-        journal.put_record(index, record);
+        wal.put_record(index, record);
     }
 
     Node::restart(
@@ -652,10 +652,10 @@ fn restarted(
         config,
         |_, _| Class::Write,
         Stored {
-            log: journal.terms().clone(),
+            log: wal.terms().clone(),
             ..stored
         },
-        &mut journal,
+        &mut wal,
     )
 }
 
@@ -776,7 +776,7 @@ impl Core {
         };
         self.node.handle_digest(self.now, own);
 
-        let program = Program {
+        let program = BuildInfo {
             build,
             ..self.node.parts.config.program()
         };
@@ -849,8 +849,8 @@ impl Core {
                     outputs.push(output);
                     continue;
                 };
-                let journal = &mut MemoryJournal::default();
-                let event = carry_out(&mut self.snapshot_store, (journal, None), work).unwrap();
+                let wal = &mut MemoryWal::default();
+                let event = execute_work(&mut self.snapshot_store, (wal, None), work).unwrap();
                 if let Some(event) = event {
                     self.node.handle_snapshot_store(self.now, event);
                 }

@@ -69,7 +69,7 @@ const ASSUMED_LEN: usize = 1024;
 
 /// Timeout multiplier for a body of `len` bytes. Large bodies need longer because the client may
 /// still be retransmitting, and pieces queue up on slow links.
-pub fn slowness(len: usize) -> u32 {
+pub fn timeout_factor(len: usize) -> u32 {
     len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
 
@@ -86,7 +86,7 @@ pub struct Missing {
 
 impl Missing {
     /// The body of the entry at `index`.
-    pub fn of_entry(head: &RequestHead, index: LogIndex) -> Self {
+    pub fn from_entry(head: &RequestHead, index: LogIndex) -> Self {
         Self {
             identity: head.identity,
             index,
@@ -96,7 +96,7 @@ impl Missing {
     }
 
     /// A body that follower `by` has reported to the leader in ForwardIds.
-    pub fn of_forward_ids(identity: Digest, by: MemberId) -> Self {
+    pub fn from_forward_ids(identity: Digest, by: MemberId) -> Self {
         Self {
             identity,
             index: 0,
@@ -267,7 +267,9 @@ impl Fetcher {
             return false;
         }
 
-        let delay = len.map_or(Duration::ZERO, |len| self.limits.timeout * slowness(len));
+        let delay = len.map_or(Duration::ZERO, |len| {
+            self.limits.timeout * timeout_factor(len)
+        });
         let due = self.tickets.deadline(now + delay);
         self.delayed.insert(due, identity);
 
@@ -411,11 +413,11 @@ impl Fetcher {
 
     /// Cuts short the backoff that a body's pieces built up during an outage.
     fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
-        let slowness = self.wanted.get(&identity).map_or(1, Wanted::slowness);
+        let timeout_factor = self.wanted.get(&identity).map_or(1, Wanted::timeout_factor);
         let timeout = self
             .limits
             .backoff(1)
-            .saturating_mul(slowness)
+            .saturating_mul(timeout_factor)
             .max(peer_timeout);
 
         for (id, request) in self.in_flight.range_mut(PieceId::all_of(identity)) {
@@ -442,7 +444,7 @@ impl Fetcher {
     ///
     /// Returns `true` if the fetch is abandoned instead, because `from` is the follower that
     /// reported the request in ForwardIds. Any follower that still has it will report it again.
-    pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
+    pub fn handle_not_found(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else {
             return false;
         };
@@ -455,7 +457,7 @@ impl Fetcher {
             source.passed_over_until = now + PASSED_OVER_FOR;
         }
 
-        let is_large = wanted.slowness() > 1;
+        let is_large = wanted.timeout_factor() > 1;
         for (id, request) in self.in_flight.range_mut(PieceId::all_of(*identity)) {
             let was_asked_last = request
                 .attempts
@@ -603,7 +605,7 @@ impl Fetcher {
             None => self.limits.retry_min,
         };
         let backoff = self.limits.backoff(request.attempts.len());
-        let interval = backoff.saturating_mul(wanted.slowness()).max(timeout);
+        let interval = backoff.saturating_mul(wanted.timeout_factor()).max(timeout);
         let jitter = interval.mul_f64(self.rng.random_range(0.0..0.5));
 
         request.attempts.push(Attempt { peer, sent: now });
@@ -674,7 +676,7 @@ impl Fetcher {
     }
 
     fn can_request(&self) -> bool {
-        self.in_flight.len() < self.limits.in_flight_max && self.flow.room() > 0
+        self.in_flight.len() < self.limits.in_flight_max && self.flow.available() > 0
     }
 
     /// Returns the next piece to request. Retries come before new pieces.
@@ -723,8 +725,8 @@ impl Wanted {
         ROUNDS_MAX.max(peers * per_peer)
     }
 
-    fn slowness(&self) -> u32 {
-        slowness(self.len.unwrap_or(0))
+    fn timeout_factor(&self) -> u32 {
+        timeout_factor(self.len.unwrap_or(0))
     }
 
     /// Bodies without a log entry go last.
@@ -793,7 +795,7 @@ mod tests {
         fetcher.want(Instant::ZERO, missing(1, 9));
         let now = fetcher.next_due().unwrap();
         let first = fetcher.ask(now, &peers())[0].0;
-        fetcher.not_there(now, first, &Digest(1));
+        fetcher.handle_not_found(now, first, &Digest(1));
         assert_ne!(fetcher.ask(now, &peers())[0].0, first);
     }
 
@@ -808,7 +810,7 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(now, Missing::of_forward_ids(Digest(1), peer));
+        fetcher.want(now, Missing::from_forward_ids(Digest(1), peer));
 
         let mut exchange = |numbers: &[u32]| {
             let asked = fetcher
@@ -848,7 +850,7 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+        fetcher.want(Instant::ZERO, Missing::from_entry(&head, 1));
 
         let asked = fetcher.next_due().unwrap();
         let round_trip = Duration::from_millis(8);
@@ -878,7 +880,7 @@ mod tests {
             body_len: body.len() as u32,
             ..RequestHead::NONE
         };
-        fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+        fetcher.want(Instant::ZERO, Missing::from_entry(&head, 1));
 
         let mut asked = Instant::ZERO;
         while fetcher.in_flight.is_empty()
@@ -1082,7 +1084,7 @@ mod tests {
         );
         let [near, far] = peers();
 
-        fetcher.want(Instant::ZERO, Missing::of_forward_ids(Digest(0), far));
+        fetcher.want(Instant::ZERO, Missing::from_forward_ids(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());
         let now = Instant::ZERO + Duration::from_millis(60);
         fetcher.received(now, far, whole(Digest(0)));
@@ -1108,7 +1110,7 @@ mod tests {
 
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
         let mut now = Instant::ZERO;
-        fetcher.want(now, Missing::of_entry(&head, 1));
+        fetcher.want(now, Missing::from_entry(&head, 1));
 
         while let Some(due) = fetcher.next_due() {
             now = now.max(due);
@@ -1121,7 +1123,7 @@ mod tests {
                                 Fetched::Part | Fetched::Unwanted => {}
                             }
                         }
-                        Some(false) => _ = fetcher.not_there(now, peer, &item.identity),
+                        Some(false) => _ = fetcher.handle_not_found(now, peer, &item.identity),
                         None => {}
                     }
                 }
@@ -1131,7 +1133,7 @@ mod tests {
     }
 
     fn missing(id: u128, index: LogIndex) -> Missing {
-        Missing::of_entry(
+        Missing::from_entry(
             &RequestHead {
                 identity: Digest(id),
                 ..RequestHead::NONE

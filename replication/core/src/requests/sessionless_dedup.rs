@@ -119,7 +119,7 @@ impl SessionlessDedup {
     }
 
     /// Whether the request duplicates a recently ordered write.
-    pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
+    pub fn is_duplicate(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.evict(now);
         !mutated!(PlainCopyOrdered)
             && self.known.get(identity).is_some_and(|number| {
@@ -233,10 +233,10 @@ mod tests {
         for id in 1..=3 {
             dedup.remember(Instant::ZERO, CLIENT, Digest(id));
         }
-        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(1)));
         dedup.remember(Instant::ZERO, CLIENT, Digest(4));
-        assert!(!dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
-        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(2)));
+        assert!(!dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(2)));
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         for id in 2..=9 {
             dedup.remember(Instant::ZERO, Address::new([10, 0, 0, 2], 1), Digest(id));
         }
-        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(1)));
     }
 
     #[test]
@@ -259,8 +259,8 @@ mod tests {
             ..SessionlessDedupLimits::default()
         });
         dedup.remember(Instant::ZERO, CLIENT, Digest(1));
-        assert!(dedup.knows(Instant::from_nanos(9), CLIENT, &Digest(1)));
-        assert!(!dedup.knows(Instant::from_nanos(10), CLIENT, &Digest(1)));
+        assert!(dedup.is_duplicate(Instant::from_nanos(9), CLIENT, &Digest(1)));
+        assert!(!dedup.is_duplicate(Instant::from_nanos(10), CLIENT, &Digest(1)));
         assert!(dedup.is_empty());
         assert!(dedup.hosts.is_empty());
     }
@@ -270,9 +270,9 @@ mod tests {
         let mut dedup = SessionlessDedup::new(SessionlessDedupLimits::default());
         dedup.remember(Instant::ZERO, CLIENT, Digest(1));
         dedup.withdraw(&Digest(1));
-        assert!(!dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(!dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(1)));
         dedup.remember(Instant::ZERO, CLIENT, Digest(1));
-        assert!(dedup.knows(Instant::ZERO, CLIENT, &Digest(1)));
+        assert!(dedup.is_duplicate(Instant::ZERO, CLIENT, &Digest(1)));
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub struct Waiting {
     /// Timing of the first copy.
     pub arrival: Arrival,
     /// Serial number of this insertion. Reinserting the request gives it a new one.
-    pub stay: u64,
+    pub serial: u64,
     /// Whether the request already has an entry: either we fetched the body for it, or the entry
     /// uses a different identity, as can happen behind NAT.
     pub is_ordered: bool,
@@ -128,7 +128,7 @@ impl UnorderedSet {
         }
     }
 
-    /// Inserts a request that isn't in the set yet, and returns its [`Waiting::stay`].
+    /// Inserts a request that isn't in the set yet, and returns its [`Waiting::serial`].
     ///
     /// # Errors
     ///
@@ -200,7 +200,7 @@ impl UnorderedSet {
             body,
             at,
             arrival,
-            stay: self.stays,
+            serial: self.stays,
             is_ordered: false,
             is_retransmitted: false,
             is_referenced: false,
@@ -210,7 +210,7 @@ impl UnorderedSet {
     }
 
     /// Updates a stored request from its retransmission.
-    pub fn note_copy(&mut self, copy: &RequestHead) {
+    pub fn record_retransmission(&mut self, copy: &RequestHead) {
         let Some(waiting) = self.get_mut(&copy.identity) else {
             return;
         };
@@ -229,14 +229,14 @@ impl UnorderedSet {
     }
 
     /// Marks the request, if present, as referenced by a pending Append.
-    pub fn note_named(&mut self, identity: &Digest) {
+    pub fn mark_referenced(&mut self, identity: &Digest) {
         if let Some(waiting) = self.get_mut(identity) {
             waiting.is_referenced = true;
         }
     }
 
     /// Records that the body was sent to the leader of `term`.
-    pub fn note_sent(&mut self, identity: &Digest, term: Term) {
+    pub fn record_sent(&mut self, identity: &Digest, term: Term) {
         let Some(waiting) = self.get_mut(identity) else {
             return;
         };
@@ -284,7 +284,7 @@ impl UnorderedSet {
     /// Unless its body is empty, the request is kept because a later entry may still refer to
     /// `identity`. It also stays in the leader's queue; otherwise the leader would ignore its
     /// retransmissions without ever ordering it.
-    pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
+    pub fn mark_ordered(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.get_mut(identity)?;
         if waiting.body.is_empty() {
             return self.take(identity);
@@ -428,9 +428,9 @@ mod tests {
     fn a_request_with_an_entry_under_another_identity_keeps_its_stay() {
         let mut set = UnorderedSet::new(UnorderedLimits::default());
         insert(&mut set, 1, 0).unwrap();
-        let before = set.settle(&Digest(1)).unwrap();
+        let before = set.mark_ordered(&Digest(1)).unwrap();
         let after = set.get(&Digest(1)).unwrap();
-        assert!(after.stay == before.stay && after.is_ordered);
+        assert!(after.serial == before.serial && after.is_ordered);
     }
 
     fn insert(set: &mut UnorderedSet, id: u128, at: u64) -> Result<(), Full> {

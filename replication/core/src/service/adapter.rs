@@ -107,7 +107,7 @@ impl<S: Service> Typed<S> {
             version if version >= S::VERSION => Active::Own,
             _ => {
                 let own = Descriptor::of::<S>(active.name()).expect(COMPATIBLE);
-                if let Some(doubt) = own.doubt(active) {
+                if let Some(doubt) = own.default_warning(active) {
                     tracing::warn!("{doubt}");
                 }
                 Active::Older(Arc::new(Older::of::<S>(active)))

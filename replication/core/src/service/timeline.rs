@@ -113,7 +113,7 @@ impl Timeline {
 
     /// Returns a copy with a larger `lead` if the token at `index` is further ahead of `date` than
     /// that. The next timeline starts at the wall clock plus `lead`, so it exceeds all our tokens.
-    pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
+    pub(crate) fn with_raised_lead(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         if lead <= self.lead {
             return None;
@@ -189,13 +189,16 @@ mod tests {
     #[test]
     fn tokens_that_are_ahead_of_the_clocks_stay_ahead() {
         let ahead = begin(Timeline::default(), 2, YEAR);
-        let noted = ahead.ahead_of(50, date(5)).unwrap();
+        let noted = ahead.with_raised_lead(50, date(5)).unwrap();
         assert_eq!(
-            (noted.token(60), noted.ahead_of(60, date(5))),
+            (noted.token(60), noted.with_raised_lead(60, date(5))),
             (ahead.token(60), None)
         );
         assert!(begin(noted, 100, 10).token(100) > noted.token(4_000_000));
-        assert_eq!(begin(Timeline::default(), 2, 0).ahead_of(50, date(5)), None);
+        assert_eq!(
+            begin(Timeline::default(), 2, 0).with_raised_lead(50, date(5)),
+            None
+        );
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Timers {
     }
 
     /// Sets or cancels the wake-up timer for `partition`.
-    pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
+    pub(crate) fn set_wakeup(&mut self, partition: u64, next: Option<Instant>) {
         match next {
             Some(at) => self
                 .set(partition, at)

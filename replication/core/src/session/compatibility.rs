@@ -110,7 +110,7 @@ impl Compatibility {
 
     /// Whether the active version interprets the client's bytes correctly.
     #[inline]
-    pub(crate) fn fits(self) -> bool {
+    pub(crate) fn is_compatible(self) -> bool {
         matches!(self.verdict, Verdict::Covered | Verdict::Ahead)
     }
 

@@ -275,7 +275,7 @@ impl SessionTable {
             };
 
             self.set_compatibility(client, compatibility);
-            if before.is_hidden() && compatibility.fits() {
+            if before.is_hidden() && compatibility.is_compatible() {
                 newly_compatible.push(client);
             }
         }
@@ -370,8 +370,10 @@ impl SessionTable {
             }
             Place::Inside => {
                 // What looks like a read may be a write in an incompatible client's version.
-                let is_compatible =
-                    !guard!("request-of-unfit-client", !session.compatibility.fits());
+                let is_compatible = !guard!(
+                    "request-of-unfit-client",
+                    !session.compatibility.is_compatible()
+                );
                 if !read_only || !is_compatible || mutated!(ReadChangesState) {
                     session.window.insert(seq);
                     self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
@@ -597,7 +599,7 @@ impl SessionTable {
         request.seq >= request.first_unacked
             && session.window.place(request.seq) == Place::Inside
             && !session.window.contains(request.seq)
-            && session.compatibility.fits()
+            && session.compatibility.is_compatible()
     }
 
     /// The sender of an admitted request, as the service sees it.
@@ -629,7 +631,7 @@ impl SessionTable {
         };
 
         let session = self.sessions.get(handle);
-        session.compatibility.fits()
+        session.compatibility.is_compatible()
             && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::SnapshotView;
 use super::reception::Reception;
-use super::stream::{Joined, SnapshotHasher, cut};
+use super::stream::{ChunkReader, SnapshotHasher, write_chunks};
 use super::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore};
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
@@ -77,7 +77,7 @@ impl SnapshotStore for MemorySnapshotStore {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         let mut chunks = Vec::new();
-        let info = cut(index, term, meta, state, &mut |chunk| {
+        let info = write_chunks(index, term, meta, state, &mut |chunk| {
             chunks.push(chunk);
             Ok(())
         })?;
@@ -128,7 +128,7 @@ impl SnapshotStore for MemorySnapshotStore {
                 .ok_or(io::ErrorKind::UnexpectedEof.into())
         };
 
-        let mut state = Joined::new(info, read);
+        let mut state = ChunkReader::new(info, read);
         let meta = state
             .meta()
             .map_err(|error| StorageError::Damaged(format!("snapshot {id:016x}: {error}")))?;
@@ -154,7 +154,7 @@ impl SnapshotStore for MemorySnapshotStore {
             return Ok(Received::Refused(Refusal::NothingBegun));
         };
 
-        let received = reception.judge(chunk);
+        let received = reception.validate(chunk);
         if received == Received::New {
             reception.insert(chunk.number);
             // Copy the payload so that we don't keep the whole datagram's buffer alive.
@@ -187,7 +187,7 @@ impl SnapshotStore for MemorySnapshotStore {
             hasher.add(chunk.checksum);
         }
         if hasher.finish(info.len) != info.id {
-            return Ok(Sealed::Another);
+            return Ok(Sealed::Invalid);
         }
 
         self.insert(info, incoming.chunks.into_values().collect());

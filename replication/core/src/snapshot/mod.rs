@@ -42,7 +42,7 @@ pub use memory::MemorySnapshotStore;
 pub use stream::chunk_checksum;
 pub use window::ChunkWindow;
 pub use work::{
-    Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep,
+    Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, save_snapshot,
 };
 
 /// A part of a snapshot's stream.
@@ -126,7 +126,7 @@ pub enum Sealed {
     /// This is the first missing chunk. Reception continues.
     Missing(u64),
     /// The chunks don't hash to the expected id or contain malformed tables, and were discarded.
-    Another,
+    Invalid,
     /// No snapshot is being received.
     NothingBegun,
 }

@@ -31,7 +31,7 @@ impl Reception {
 
     /// Validates a chunk. If it's [`Received::New`], the caller stores it and calls
     /// [`Self::insert`].
-    pub fn judge(&self, chunk: &Chunk) -> Received {
+    pub fn validate(&self, chunk: &Chunk) -> Received {
         let number = chunk.number;
         let fits = number < self.info.chunks()
             && chunk.bytes.len() == self.info.chunk_len(number)
@@ -151,8 +151,8 @@ mod tests {
             }
         };
 
-        assert_eq!(reception.judge(&chunk(0, CHUNK_LEN)), Received::New);
-        assert_eq!(reception.judge(&chunk(1, 3)), Received::New);
+        assert_eq!(reception.validate(&chunk(0, CHUNK_LEN)), Received::New);
+        assert_eq!(reception.validate(&chunk(1, 3)), Received::New);
 
         for (number, len) in [
             (0, CHUNK_LEN - 1),
@@ -163,7 +163,7 @@ mod tests {
             (u64::MAX, 0),
         ] {
             assert_eq!(
-                reception.judge(&chunk(number, len)),
+                reception.validate(&chunk(number, len)),
                 Received::Refused(Refusal::Mismatch)
             );
         }
@@ -173,7 +173,7 @@ mod tests {
             ..chunk(0, CHUNK_LEN)
         };
         assert_eq!(
-            reception.judge(&elsewhere),
+            reception.validate(&elsewhere),
             Received::Refused(Refusal::Checksum)
         );
     }

@@ -46,7 +46,7 @@ impl SnapshotHasher {
 }
 
 /// Splits metadata and state into chunks, and passes each one to `sink`.
-pub fn cut(
+pub fn write_chunks(
     index: LogIndex,
     term: Term,
     meta: &[u8],
@@ -140,7 +140,7 @@ impl Write for ChunkWriter<'_> {
 }
 
 /// Reassembles a snapshot's stream, verifying each chunk and finally the id.
-pub struct Joined<F> {
+pub struct ChunkReader<F> {
     info: SnapshotInfo,
     read: F,
     next: u64,
@@ -149,7 +149,7 @@ pub struct Joined<F> {
     hasher: Option<SnapshotHasher>,
 }
 
-impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
+impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
     /// Creates a reader that gets its chunks, by number, from `read`.
     pub fn new(info: SnapshotInfo, read: F) -> Self {
         let hasher = Some(SnapshotHasher::new(info.index, info.term));
@@ -209,7 +209,7 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
     }
 }
 
-impl<F: FnMut(u64) -> io::Result<Chunk>> Read for Joined<F> {
+impl<F: FnMut(u64) -> io::Result<Chunk>> Read for ChunkReader<F> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.bytes.is_empty() && self.next < self.info.chunks() {
             self.next_chunk()?;
@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(chunk_checksum(1, b"HovercRaft"), FIXED[1]);
 
         let mut kept = Vec::new();
-        let info = cut(7, 2, b"meta", Box::new(b"state".to_vec()), &mut |chunk| {
+        let info = write_chunks(7, 2, b"meta", Box::new(b"state".to_vec()), &mut |chunk| {
             kept.push(chunk);
             Ok(())
         });
@@ -260,11 +260,12 @@ mod tests {
             kept.push(chunk);
             Ok(())
         };
-        let own = cut(7, 2, b"meta", Box::new(b"state".to_vec()), &mut keep).unwrap();
-        let other = cut(7, 2, b"meta", Box::new(b"other".to_vec()), &mut |_| Ok(())).unwrap();
+        let own = write_chunks(7, 2, b"meta", Box::new(b"state".to_vec()), &mut keep).unwrap();
+        let other =
+            write_chunks(7, 2, b"meta", Box::new(b"other".to_vec()), &mut |_| Ok(())).unwrap();
 
         let is_read = |info| {
-            Joined::new(info, |number: u64| Ok(kept[number as usize].clone()))
+            ChunkReader::new(info, |number: u64| Ok(kept[number as usize].clone()))
                 .meta()
                 .is_ok()
         };

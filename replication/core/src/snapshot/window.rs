@@ -70,8 +70,8 @@ impl ChunkWindow {
 
     /// Number of chunks to request now. Stays 0 until a batch fits, since each request costs a
     /// datagram.
-    pub fn room(&self) -> usize {
-        let room = self.flow.room() / CHUNK_LEN;
+    pub fn available(&self) -> usize {
+        let room = self.flow.available() / CHUNK_LEN;
         let size = self.flow.size() / CHUNK_LEN;
         if room >= (size / 4).min(BATCH_MIN) {
             room
@@ -106,7 +106,7 @@ impl ChunkWindow {
     }
 
     /// Treats chunks below `end` as previously requested, so they yield no round-trip sample.
-    pub fn note_asked_earlier(&mut self, end: u64) {
+    pub fn mark_requested_below(&mut self, end: u64) {
         self.first_unrequested = self.first_unrequested.max(end);
     }
 
@@ -132,7 +132,7 @@ impl ChunkWindow {
             "each chunk in flight has one sequence number"
         );
         verify!(
-            self.flow.room()
+            self.flow.available()
                 == self
                     .flow
                     .size()
@@ -242,12 +242,12 @@ mod tests {
         let mut window = ChunkWindow::new(50);
         let mut next = 0;
         let flights = [0, 60, 120, 180, 240].map(|sent| {
-            let numbers = next..next + window.room() as u64;
+            let numbers = next..next + window.available() as u64;
             next = numbers.end;
             for number in numbers.clone() {
                 window.ask(at(sent), number);
             }
-            assert_eq!(window.room(), 0);
+            assert_eq!(window.available(), 0);
             numbers
                 .filter_map(|number| window.arrived(at(sent + 60), number))
                 .count()
@@ -282,7 +282,7 @@ mod tests {
                 window.ask(at(0), number);
             }
             window.arrived(at(40), 0);
-            window.note_asked_earlier(1000);
+            window.mark_requested_below(1000);
 
             let lost = if changes_source {
                 window.change_source(1024)
@@ -291,7 +291,7 @@ mod tests {
             };
             assert_eq!(lost, [1]);
 
-            let room = window.room();
+            let room = window.available();
             for number in 1..=room as u64 {
                 window.ask(at(200), number);
             }
@@ -299,30 +299,33 @@ mod tests {
                 window.arrived(at(240), number);
             }
             assert_eq!(window.take_overtaken(at(252)), [1]);
-            assert!(window.room() > room, "{changes_source}");
+            assert!(window.available() > room, "{changes_source}");
         }
     }
 
     #[test]
     fn a_timeout_before_the_first_round_trip_is_no_loss() {
         let mut window = ChunkWindow::new(50);
-        let room = window.room();
+        let room = window.available();
         for number in 0..room as u64 {
             window.ask(at(0), number);
         }
-        assert_eq!((window.take_all(at(32)).len(), window.room()), (room, room));
+        assert_eq!(
+            (window.take_all(at(32)).len(), window.available()),
+            (room, room)
+        );
     }
 
     #[test]
     fn a_chunk_of_an_earlier_source_measures_nothing() {
         let mut window = ChunkWindow::new(50);
-        let room = window.room();
+        let room = window.available();
         window.ask(at(0), 0);
         window.forget(0);
         assert_eq!(
             (
                 window.arrived(at(1), 0),
-                window.room(),
+                window.available(),
                 window.take_all(at(9))
             ),
             (None, room, vec![])

@@ -10,7 +10,7 @@ use r2p2::wire::ClientKey;
 use super::SnapshotView;
 use super::{CHUNK_LEN, Chunk, Received, Sealed, SnapshotInfo, SnapshotStore};
 use crate::id::{LogIndex, NodeId, Term};
-use crate::storage::journal::SCRUB_STEP_BYTES;
+use crate::storage::wal::SCRUB_STEP_BYTES;
 use crate::storage::{StorageError, StoredRecord};
 
 /// Number of chunks that one [`SnapshotStoreWork::Scrub`] checks.
@@ -77,16 +77,16 @@ pub enum SnapshotStoreWork {
     CancelExport,
     /// Check the next part of the tables. Results in [`SnapshotStoreEvent::TablesScrubbed`].
     ScrubTables,
-    /// Call [`Journal::read`](crate::storage::Journal::read). Results in
-    /// [`SnapshotStoreEvent::JournalRead`].
-    ReadJournal {
+    /// Call [`Wal::read`](crate::storage::Wal::read). Results in
+    /// [`SnapshotStoreEvent::WalRead`].
+    ReadWal {
         /// Index of the first record.
         first: LogIndex,
         /// Stop once this many bytes have been read.
         bytes_max: usize,
     },
-    /// Check the next part of the WAL. Results in [`SnapshotStoreEvent::JournalScrubbed`].
-    ScrubJournal,
+    /// Check the next part of the WAL. Results in [`SnapshotStoreEvent::WalScrubbed`].
+    ScrubWal,
 }
 
 /// Result of a snapshot store's work.
@@ -143,9 +143,9 @@ pub enum SnapshotStoreEvent {
     /// Part of the tables was scrubbed; `true` if that completed a pass.
     TablesScrubbed(bool),
     /// The result of reading the WAL from this index.
-    JournalRead(LogIndex, Result<Vec<StoredRecord>, StorageError>),
-    /// The result of [`Journal::scrub`](crate::storage::Journal::scrub).
-    JournalScrubbed(Result<bool, StorageError>),
+    WalRead(LogIndex, Result<Vec<StoredRecord>, StorageError>),
+    /// The result of [`Wal::scrub`](crate::storage::Wal::scrub).
+    WalScrubbed(Result<bool, StorageError>),
     /// A received chunk was stored or refused.
     Received {
         /// Number of the chunk.
@@ -168,7 +168,7 @@ pub enum SnapshotStoreEvent {
 
 impl SnapshotStoreEvent {
     /// Turns a retryable error into an event, and passes fatal ones through.
-    pub(crate) fn of_failed_save(error: StorageError) -> Result<Self, StorageError> {
+    pub(crate) fn from_save_error(error: StorageError) -> Result<Self, StorageError> {
         match error {
             // A service fails the same way on every replica, so stopping would destroy a diskless
             // cluster.
@@ -193,13 +193,13 @@ pub struct SnapshotWanted {
 ///
 /// # Errors
 /// As for [`carry_out`](crate::table::carry_out).
-pub fn keep(
+pub fn save_snapshot(
     snapshot_store: &mut dyn SnapshotStore,
     wanted: &SnapshotWanted,
     state: Box<dyn SnapshotView>,
 ) -> Result<SnapshotStoreEvent, StorageError> {
     match snapshot_store.put(wanted.index, wanted.term, &wanted.meta, state) {
         Ok(info) => Ok(SnapshotStoreEvent::Saved { info, growth: 0 }),
-        Err(error) => SnapshotStoreEvent::of_failed_save(error),
+        Err(error) => SnapshotStoreEvent::from_save_error(error),
     }
 }

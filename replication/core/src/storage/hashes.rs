@@ -1,7 +1,7 @@
 //! Stored state hashes, against which a restarted node checks its log replay. See
 //! docs/internals/protocol/divergence.md#replicas-that-differ.
 
-use crate::id::{LogIndex, Program};
+use crate::id::{BuildInfo, LogIndex};
 
 /// Maximum number of stored hashes. A restart hashes the state once for each.
 pub const HASHES_MAX: usize = 256;
@@ -23,7 +23,7 @@ pub struct StateHash {
     /// Whether `state` is the library's hash of the tables rather than the service's own.
     pub is_of_tables: bool,
     /// The service version and build that computed the hashes.
-    pub program: Program,
+    pub program: BuildInfo,
 }
 
 impl StateHash {
@@ -33,14 +33,14 @@ impl StateHash {
             return true;
         }
 
-        match (self.state, other.state_like(self)) {
+        match (self.state, other.comparable_state(self)) {
             (Some(ours), Some(theirs)) => ours != theirs,
             _ => false,
         }
     }
 
     /// Returns `state` if it was computed the same way as `other`'s.
-    pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
+    pub(crate) fn comparable_state(&self, other: &Self) -> Option<u64> {
         if self.is_of_tables != other.is_of_tables {
             return None;
         }

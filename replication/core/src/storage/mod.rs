@@ -20,7 +20,7 @@
 //! batches. Batches are atomic, except that a compaction which replaces the whole log may be stored
 //! first, along with the hard state and boot ids.
 //!
-//! Loading returns only the records' terms; the records are read from a [`Journal`].
+//! Loading returns only the records' terms; the records are read from a [`Wal`].
 //!
 //! # Damage
 //! If a persisted batch is corrupted, loading either fails or returns the correct hard state and
@@ -31,11 +31,11 @@ mod disk_space;
 pub(crate) mod error;
 pub mod hashes;
 mod identity;
-pub mod journal;
 mod record;
 pub(crate) mod snapshot_info;
 pub mod starts;
 mod terms;
+pub mod wal;
 
 use bytes::Bytes;
 
@@ -47,11 +47,11 @@ pub use crate::storage::error::{
 };
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::identity::{Data, Identity};
-pub use crate::storage::journal::{Journal, MemoryJournal};
 pub use crate::storage::record::{ENTRY_LEN, MESSAGE_LEN_MAX, StoredRecord};
 use crate::storage::snapshot_info::SnapshotInfo;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;
+pub use crate::storage::wal::{MemoryWal, Wal};
 
 /// The term and vote, which Raft must never forget and which are always written together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -184,7 +184,7 @@ pub trait Storage {
     }
 
     /// Does background work. Called when the storage has been idle for a while after a sync.
-    fn rest(&mut self) -> Result<(), StorageError> {
+    fn on_idle(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 

@@ -114,7 +114,7 @@ impl Terms {
             None
         };
         if index == self.last || self.is_replaced_by((index, term)) {
-            guard!("journal-tail-diverges-from-snapshot", index < self.last);
+            guard!("wal-tail-diverges-from-snapshot", index < self.last);
             *self = Self::after((index, term));
         } else {
             self.base = (index, term);

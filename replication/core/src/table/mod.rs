@@ -47,4 +47,4 @@ pub use snapshot_store::DurableSnapshotStore;
 pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;
 pub use store::Store;
 pub use stream::peek_tables;
-pub use work::{carry_out, load_newest};
+pub use work::{execute_work, load_newest};

@@ -11,7 +11,7 @@ use super::{Store, stream};
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
-use crate::snapshot::stream::{Joined, META_MAX, SnapshotHasher};
+use crate::snapshot::stream::{ChunkReader, META_MAX, SnapshotHasher};
 use crate::snapshot::{
     Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted,
 };
@@ -157,7 +157,7 @@ impl SnapshotStore for DurableSnapshotStore {
         };
 
         let info = view.info();
-        let mut state = Joined::new(info, move |number| {
+        let mut state = ChunkReader::new(info, move |number| {
             view.chunk(number).map_err(io::Error::other)
         });
 
@@ -195,7 +195,7 @@ impl SnapshotStore for DurableSnapshotStore {
         };
 
         let received = if chunk.number < incoming.next + EARLY_CHUNKS_MAX {
-            incoming.reception.judge(chunk)
+            incoming.reception.validate(chunk)
         } else {
             Received::Refused(Refusal::Mismatch)
         };
@@ -236,10 +236,10 @@ impl SnapshotStore for DurableSnapshotStore {
             "tables-not-as-announced",
             incoming.hasher.finish(info.len) != info.id
         ) {
-            return Ok(Sealed::Another);
+            return Ok(Sealed::Invalid);
         }
         let Target::Tables { meta, import } = incoming.target else {
-            return Ok(Sealed::Another);
+            return Ok(Sealed::Invalid);
         };
 
         let wanted = SnapshotWanted {
@@ -249,7 +249,7 @@ impl SnapshotStore for DurableSnapshotStore {
         };
         match self.store.finish_import(*import, &wanted, info.id) {
             Ok(()) => Ok(Sealed::Whole(info)),
-            Err(StorageError::Damaged(_)) => Ok(Sealed::Another),
+            Err(StorageError::Damaged(_)) => Ok(Sealed::Invalid),
             Err(error) => Err(error),
         }
     }

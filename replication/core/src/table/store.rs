@@ -264,7 +264,7 @@ impl Store {
             image
                 .origin
                 .write()
-                .settle(&image.copy.read(), Base::new(&file, *id));
+                .rebase(&image.copy.read(), Base::new(&file, *id));
         }
         let saved = Saved::new(file, record);
         let tables = placements

@@ -4,7 +4,7 @@ use super::Store;
 use crate::snapshot::{
     Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
-use crate::storage::{Journal, StorageError, Stored};
+use crate::storage::{StorageError, Stored, Wal};
 
 /// Executes one command and returns the event to report, if any. `store` is `None` on a diskless
 /// node.
@@ -13,9 +13,9 @@ use crate::storage::{Journal, StorageError, Stored};
 /// Every error is fatal. A full disk while receiving a snapshot is reported as an event instead, as
 /// is a failure to read or scrub a snapshot or the WAL. Running out of file descriptors is always
 /// an error, because the node would mistake the event for damage.
-pub fn carry_out(
+pub fn execute_work(
     snapshot_store: &mut dyn SnapshotStore,
-    (journal, store): (&mut dyn Journal, Option<&Store>),
+    (wal, store): (&mut dyn Wal, Option<&Store>),
     work: SnapshotStoreWork,
 ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
     let receiving = snapshot_store.receiving();
@@ -54,13 +54,11 @@ pub fn carry_out(
             let result = snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS);
             Ok(Some(SnapshotStoreEvent::Scrubbed(id, result)))
         }
-        SnapshotStoreWork::ReadJournal { first, bytes_max } => {
-            let result = journal.read(first, bytes_max);
-            Ok(Some(SnapshotStoreEvent::JournalRead(first, result)))
+        SnapshotStoreWork::ReadWal { first, bytes_max } => {
+            let result = wal.read(first, bytes_max);
+            Ok(Some(SnapshotStoreEvent::WalRead(first, result)))
         }
-        SnapshotStoreWork::ScrubJournal => {
-            Ok(Some(SnapshotStoreEvent::JournalScrubbed(journal.scrub())))
-        }
+        SnapshotStoreWork::ScrubWal => Ok(Some(SnapshotStoreEvent::WalScrubbed(wal.scrub()))),
     };
 
     if let Err(StorageError::Full(_)) = event
@@ -73,8 +71,8 @@ pub fn carry_out(
         Some(
             SnapshotStoreEvent::Unreadable { error, .. }
             | SnapshotStoreEvent::Scrubbed(_, Err(error))
-            | SnapshotStoreEvent::JournalRead(_, Err(error))
-            | SnapshotStoreEvent::JournalScrubbed(Err(error)),
+            | SnapshotStoreEvent::WalRead(_, Err(error))
+            | SnapshotStoreEvent::WalScrubbed(Err(error)),
         ) if matches!(error, StorageError::OpenFiles(_)) => Err(error),
         event => Ok(event),
     }
@@ -139,7 +137,7 @@ fn seal(snapshot_store: &mut dyn SnapshotStore) -> Result<SnapshotStoreEvent, St
     let sealed = snapshot_store.seal()?;
     let meta = match sealed {
         Sealed::Whole(info) => snapshot_store.open(info.id)?.map(|opened| opened.meta),
-        Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => None,
+        Sealed::Missing(_) | Sealed::Invalid | Sealed::NothingBegun => None,
     };
     Ok(SnapshotStoreEvent::Sealed { sealed, meta })
 }
@@ -151,9 +149,9 @@ mod tests {
     use crate::snapshot::MemorySnapshotStore;
     use crate::storage::StoredRecord;
 
-    struct FailingJournal(StorageError);
+    struct FailingWal(StorageError);
 
-    impl Journal for FailingJournal {
+    impl Wal for FailingWal {
         fn read(&mut self, _: LogIndex, _: usize) -> Result<Vec<StoredRecord>, StorageError> {
             Err(self.0.clone())
         }
@@ -170,14 +168,14 @@ mod tests {
     #[test]
     fn a_failed_read_is_reported_as_damage_unless_the_process_is_out_of_descriptors() {
         let fails_with = |error: &StorageError, work| {
-            carry_out(
+            execute_work(
                 &mut MemorySnapshotStore::new(),
-                (&mut FailingJournal(error.clone()), None),
+                (&mut FailingWal(error.clone()), None),
                 work,
             )
             .err()
         };
-        let read = || SnapshotStoreWork::ReadJournal {
+        let read = || SnapshotStoreWork::ReadWal {
             first: 1,
             bytes_max: 1,
         };
@@ -185,15 +183,12 @@ mod tests {
         let open_files = StorageError::OpenFiles("a segment".into());
         assert_eq!(fails_with(&open_files, read()), Some(open_files.clone()));
         assert_eq!(
-            fails_with(&open_files, SnapshotStoreWork::ScrubJournal),
+            fails_with(&open_files, SnapshotStoreWork::ScrubWal),
             Some(open_files.clone())
         );
 
         let bad_sector = StorageError::Io("a segment".into());
         assert_eq!(fails_with(&bad_sector, read()), None);
-        assert_eq!(
-            fails_with(&bad_sector, SnapshotStoreWork::ScrubJournal),
-            None
-        );
+        assert_eq!(fails_with(&bad_sector, SnapshotStoreWork::ScrubWal), None);
     }
 }

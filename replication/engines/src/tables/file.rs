@@ -383,7 +383,7 @@ impl FileWriter {
         purpose: Purpose,
     ) -> Result<Self, StorageError> {
         // 42 bits encode in six bytes, and still make collisions between files unlikely.
-        let first = (entropy::draw() >> 23) + 1;
+        let first = (entropy::random_u64() >> 23) + 1;
         let info = FileInfo {
             number: directory.new_number(),
             seqnos: first..first + 1,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 
-use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+use hovercraft_core::storage::wal::SCRUB_STEP_BYTES;
 use hovercraft_core::storage::{StorageError, io_error_at, is_out_of_descriptors};
 use hovercraft_platform::file::drop_cache;
 use lsm_tree::checksum::ChecksummedWriter;

@@ -90,7 +90,7 @@ impl Connection {
         assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
 
         Ok(Self {
-            core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
+            core: options.endpoint(options.seed.unwrap_or_else(entropy::random_u64)),
             datapath: Protected::new(options.attach_datapath()?.open(setup)?, protector),
             network_changes,
             key: None,

@@ -81,7 +81,7 @@ impl ClientKey {
     }
 
     fn check(&mut self) {
-        if let Some((keys, _)) = self.watch.replaced(|keys| keys.client(None)) {
+        if let Some((keys, _)) = self.watch.reload_if_changed(|keys| keys.client(None)) {
             self.next = Some(keys);
         }
         self.has_expired = self.keys.check_expiry().is_err();
@@ -96,7 +96,7 @@ impl ClientKey {
 
     /// Switches to `next`, unless the session or operations in flight still need the old key.
     fn try_switch(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
-        let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
+        let owns_session = self.next.as_ref()?.client_key_id() == self.keys.client_key_id();
         if !owns_session
             && !self.has_expired
             && !self.change.is_drained(now, core, self.keeps_session)

@@ -10,7 +10,7 @@ use hovercraft_storage::space::free_at_start;
 
 use super::error::StartError;
 use crate::storage::snapshot_store::FileSnapshotStore;
-use crate::storage::{DiskJournal, DiskStorage, Tables};
+use crate::storage::{DiskStorage, DiskWal, Tables};
 
 /// What a node starts with.
 pub(super) struct Data {
@@ -21,7 +21,7 @@ pub(super) struct Data {
 
 /// The WAL reader and tables of a durable node.
 pub(super) struct Durable {
-    pub(super) journal: DiskJournal,
+    pub(super) wal: DiskWal,
     pub(super) tables: Tables,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn load(
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
 ) -> Result<(Data, Option<DiskStorage>), StartError> {
-    let Some((mut journal, mut stored)) = loaded else {
+    let Some((mut wal, mut stored)) = loaded else {
         let data = Data {
             stored: Stored::default(),
             snapshot_store: Box::new(MemorySnapshotStore::new()),
@@ -42,19 +42,10 @@ pub(super) fn load(
     };
 
     let path = config.node_dir(node)?.join(SNAPSHOTS);
-    let mut snapshot_store = FileSnapshotStore::open(journal.files(), &path, journal.safety())?;
-    let tables = Tables::open(
-        &path,
-        journal.identity().boot_id,
-        config.limits.cache_bytes(),
-    )?;
+    let mut snapshot_store = FileSnapshotStore::open(wal.files(), &path, wal.safety())?;
+    let tables = Tables::open(&path, wal.identity().boot_id, config.limits.cache_bytes())?;
     load_newest(&mut snapshot_store, tables.store(), &mut stored)?;
-    free_at_start(
-        &mut journal,
-        &mut snapshot_store,
-        tables.store(),
-        &mut stored,
-    )?;
+    free_at_start(&mut wal, &mut snapshot_store, tables.store(), &mut stored)?;
 
     // Fail early: the core would stop too, but only after the service has loaded its state and the
     // WAL has grown. The exception is a received snapshot that replaces the log, because the first
@@ -63,11 +54,7 @@ pub(super) fn load(
         .snapshot
         .as_ref()
         .is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)));
-    if !frees_wal
-        && journal
-            .space()
-            .is_some_and(|space| space.missing_for(0) > 0)
-    {
+    if !frees_wal && wal.space().is_some_and(|space| space.missing_for(0) > 0) {
         // Report any damage that kept compaction from freeing space.
         tables.store().scrub()?;
         return Err(StorageError::Full("the free space is below the floor".into()).into());
@@ -82,9 +69,9 @@ pub(super) fn load(
         stored,
         snapshot_store: Box::new(snapshot_store),
         durable: Some(Durable {
-            journal: journal.journal(),
+            wal: wal.wal(),
             tables,
         }),
     };
-    Ok((data, Some(journal)))
+    Ok((data, Some(wal)))
 }

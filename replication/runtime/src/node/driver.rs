@@ -8,7 +8,7 @@ use hovercraft_admin::start::Startup;
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::service::{Machine, Versions};
 use hovercraft_core::storage::Stored;
-use hovercraft_platform::thread::run_soon;
+use hovercraft_platform::thread::minimize_wake_latency;
 use r2p2::Instant;
 
 use super::data;
@@ -92,7 +92,7 @@ impl Driver {
         let member = startup.identity.member;
         let boot_id = startup.identity.boot_id;
 
-        let (data, journal) = data::load(&config, member.node(), store)?;
+        let (data, wal) = data::load(&config, member.node(), store)?;
         if let Some(stamp) = &stamp {
             stamp.write();
         }
@@ -115,7 +115,7 @@ impl Driver {
             &config,
             member,
             boot_id,
-            journal,
+            wal,
             tables,
             process_counters,
         )?;
@@ -130,7 +130,7 @@ impl Driver {
     /// Runs until the node is asked to stop or fails.
     pub fn run(mut self, realtime: bool) -> Result<(), RunError> {
         // Peers wait on this thread's votes and acknowledgements.
-        run_soon(realtime);
+        minimize_wake_latency(realtime);
 
         let result = self.turns();
         if let Err(error) = &result {

@@ -185,7 +185,7 @@ mod tests {
     fn a_mark_is_read_back_and_the_data_is_kept_aside() {
         let directory = std::env::temp_dir().join(format!(
             "hovercraft-stale-store-{:016x}",
-            hovercraft_platform::entropy::draw()
+            hovercraft_platform::entropy::random_u64()
         ));
         fs::create_dir(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));

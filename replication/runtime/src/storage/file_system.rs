@@ -129,9 +129,7 @@ impl FileSystem for OsFileSystem {
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
-        let thread = thread::Builder::new()
-            .name("journal".to_owned())
-            .spawn(job)?;
+        let thread = thread::Builder::new().name("wal".to_owned()).spawn(job)?;
         Ok(Box::new(Thread(thread)))
     }
 }

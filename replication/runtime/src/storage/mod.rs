@@ -14,9 +14,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_platform::entropy;
 pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
-pub use hovercraft_storage::{
-    DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store,
-};
+pub use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, backups, snapshot_store};
 
 pub use self::activity::Activity;
 pub use self::engines::{Engines, NoEngines, install, installed as engines};
@@ -27,7 +25,7 @@ pub use self::tables::Tables;
 
 /// Returns a store configuration for this machine, with a fresh random seed.
 pub fn store_config(safety: Safety) -> StoreConfig {
-    StoreConfig::new(files(), safety, entropy::draw())
+    StoreConfig::new(files(), safety, entropy::random_u64())
 }
 
 /// Checks that no other user can modify a directory or its contents. A missing directory passes.

@@ -18,7 +18,7 @@ use hovercraft_core::file_system::{Access, File, Files, Kind};
 use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::reception::Reception;
-use hovercraft_core::snapshot::stream::{Joined, SnapshotHasher, cut};
+use hovercraft_core::snapshot::stream::{ChunkReader, SnapshotHasher, write_chunks};
 use hovercraft_core::snapshot::{
     Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, chunk_checksum,
 };
@@ -30,7 +30,7 @@ use self::format::{
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
-use crate::directory::{create_directory, is_of_volume, lock, names_in, parent};
+use crate::directory::{create_directory, is_volume_metadata, lock, names_in, parent};
 use crate::space::{check_growth, check_reserve};
 
 const TAKING: &str = "taking.part";
@@ -95,7 +95,7 @@ impl FileSnapshotStore {
             let file = path.join(&name);
             if unfinished.contains(&&*name) {
                 files.remove(&file).map_err(io_error)?;
-            } else if name.ends_with(SUFFIX) && !is_of_volume(&name) {
+            } else if name.ends_with(SUFFIX) && !is_volume_metadata(&name) {
                 match identify_named(files, &file) {
                     Err(StorageError::Damaged(reason)) => {
                         tracing::warn!(reason, "a snapshot on the disk cannot be read");
@@ -150,7 +150,7 @@ impl FileSnapshotStore {
         let mut reception = Reception::new(info);
         for number in 0..info.chunks() {
             if let Ok(chunk) = read_chunk(&*file, &info, number)
-                && reception.judge(&chunk) == Received::New
+                && reception.validate(&chunk) == Received::New
             {
                 reception.insert(chunk.number);
             }
@@ -210,7 +210,7 @@ impl FileSnapshotStore {
         let path = self.path.join(TAKING);
         let mut to = GradualWriter::new(self.create(TAKING)?, &self.files, &self.path);
         to.put(&header(index, term))?;
-        let info = cut(index, term, meta, state, &mut |chunk| {
+        let info = write_chunks(index, term, meta, state, &mut |chunk| {
             to.put(&chunk.bytes)?;
             to.put(&chunk.checksum.to_be_bytes())
         })?;
@@ -342,7 +342,7 @@ impl FileSnapshotStore {
         if !Self::matches_id(receiving)? {
             guard!("snapshot-file-not-as-announced");
             self.discard(RECEIVING)?;
-            return Ok(Sealed::Another);
+            return Ok(Sealed::Invalid);
         }
 
         let info = receiving.reception.info();
@@ -449,7 +449,7 @@ impl SnapshotStore for FileSnapshotStore {
             return Ok(None);
         };
         let file = self.file(&info)?;
-        let mut state = Joined::new(info, move |number| read_chunk(&*file, &info, number));
+        let mut state = ChunkReader::new(info, move |number| read_chunk(&*file, &info, number));
         let meta = state.meta().map_err(|error| read_error(&info, error))?;
         Ok(Some(Opened {
             info,
@@ -490,7 +490,7 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(receiving) = &mut self.receiving else {
             return Ok(Received::Refused(Refusal::NothingBegun));
         };
-        let received = receiving.reception.judge(chunk);
+        let received = receiving.reception.validate(chunk);
         if received == Received::New {
             let has_space = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
             if let Err(error) = has_space.and_then(|()| Self::receive_into(receiving, chunk)) {

@@ -2,7 +2,7 @@
 //!
 //! All batches, including hard states and compactions, go into one log, so none can get ahead of
 //! another. Loading replays it, from the bookmark if there is one, and keeps only the entry terms
-//! and a sparse index for [`DiskJournal`] to find the records.
+//! and a sparse index for [`DiskWal`] to find the records.
 //!
 //! | File | Contents |
 //! |---|---|
@@ -66,7 +66,7 @@ use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, 
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::{DiskJournal, Safety, StoreConfig, high_water, space};
+use crate::{DiskWal, Safety, StoreConfig, high_water, space};
 
 const FIRST_SEGMENT: u64 = 1;
 
@@ -197,7 +197,7 @@ impl DiskStorage {
         path: &Path,
         group: GroupId,
         node: NodeId,
-    ) -> Result<Option<(Identity, Stored, DiskJournal)>, StorageError> {
+    ) -> Result<Option<(Identity, Stored, DiskWal)>, StorageError> {
         // Nothing is written, so the seed is irrelevant.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let open_copy = |manifest: &Path| Manifest::copy(files, manifest);
@@ -209,7 +209,7 @@ impl DiskStorage {
         Ok(Some((
             store.identity.clone(),
             store.contents.stored().clone(),
-            store.journal(),
+            store.wal(),
         )))
     }
 
@@ -465,7 +465,7 @@ impl DiskStorage {
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
         let is_last = |number: u64| number.wrapping_add(1) == bookmark.next && covers_first;
         if cursor.take(header.salt, is_last).ok()?.is_none() {
-            guard!("bookmark-ahead-of-journal");
+            guard!("bookmark-ahead-of-wal");
             return None;
         }
 
@@ -497,7 +497,7 @@ impl DiskStorage {
             opened => opened?,
         };
 
-        if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
+        if self.safety() == Safety::Synced && !mutated!(LoadedWalUnsynced) {
             // A killed process may have left batches only in the page cache, and we are about to
             // rely on them.
             cursor.file().sync_all().map_err(io_error)?;
@@ -752,8 +752,8 @@ impl DiskStorage {
     }
 
     /// Returns a reader, which finds no records until the store is loaded.
-    pub fn journal(&self) -> DiskJournal {
-        DiskJournal::new(
+    pub fn wal(&self) -> DiskWal {
+        DiskWal::new(
             Arc::clone(self.files()),
             self.path.clone(),
             self.index.index(),
@@ -1158,7 +1158,7 @@ impl Storage for DiskStorage {
         marked
     }
 
-    fn rest(&mut self) -> Result<(), StorageError> {
+    fn on_idle(&mut self) -> Result<(), StorageError> {
         let registered = self.adapt_to_free_space().and_then(|()| self.record_end());
         self.has_failed |= registered.is_err();
         registered

@@ -44,14 +44,14 @@ pub struct Statements {
     /// The last term in which the node knew a leader, and so may have changed its log.
     has_followed: Term,
     /// Terms of the entries in the WAL, including pending batches.
-    journal: Terms,
+    wal: Terms,
 }
 
 impl Statements {
     /// Creates a checker for a process that starts from `stored`.
     pub fn new(stored: &Stored) -> Self {
         Self {
-            journal: stored.log.clone(),
+            wal: stored.log.clone(),
             ..Self::default()
         }
     }
@@ -78,20 +78,20 @@ impl Statements {
     /// Fails if the WAL and the node's log disagree on the entry preceding the batch.
     pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
         if let Some(compacted) = batch.compacted {
-            self.journal.compact(compacted);
+            self.wal.compact(compacted);
         }
         if batch.is_truncation() {
-            self.journal.truncate(batch.first);
+            self.wal.truncate(batch.first);
         } else if !batch.is_repair && !batch.records.is_empty() {
             let before = batch.first.saturating_sub(1);
-            let found = self.journal.term_at(before);
+            let found = self.wal.term_at(before);
             let own = node.consensus().log().term_at(before);
             let rule = "write batches must reflect every change to the log \
                         (docs/internals/protocol/restart.md)";
             require(own.is_none() || found == own, node, rule, || {
                 format!("has term {found:?} at index {before} of its WAL")
             })?;
-            self.journal
+            self.wal
                 .put(batch.first, batch.records.iter().map(|record| record.term));
         }
 
@@ -311,7 +311,7 @@ impl Statements {
                 // During a repair, the node may have dropped the entry as outdated without that
                 // having reached the disk.
                 let kept = if node.damaged_at().is_some() {
-                    self.journal.term_at(index)
+                    self.wal.term_at(index)
                 } else {
                     node.consensus().log().term_at(index)
                 };

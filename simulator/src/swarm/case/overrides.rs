@@ -380,7 +380,7 @@ impl Overrides {
 
     /// Generates the options for `seed` and applies the overrides.
     pub fn generate(&self, seed: u64) -> Options {
-        let mut options = Options::draw(seed);
+        let mut options = Options::generate(seed);
         for (&index, &value) in &self.with {
             (QUANTITIES[index].set)(&mut options, value);
         }

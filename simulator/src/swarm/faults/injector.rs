@@ -44,7 +44,7 @@ const DATE_ERROR_MAX: i64 = 5_000_000_000;
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
 /// Steps that a `SlowStep` fault can delay, repeated for weight. `None` means node startup.
 const STEPS: [Option<Step>; 10] = {
-    use Step::{Checkpoint, Install, Read, ReadJournal, Receive, Seal, Take};
+    use Step::{Checkpoint, Install, Read, ReadWal, Receive, Seal, Take};
     [
         None,
         Some(Take),
@@ -55,7 +55,7 @@ const STEPS: [Option<Step>; 10] = {
         Some(Seal),
         Some(Install),
         Some(Install),
-        Some(ReadJournal),
+        Some(ReadWal),
     ]
 };
 
@@ -626,7 +626,7 @@ impl Injector {
     pub(crate) fn heal(&mut self, options: &Options, world: &mut World) {
         world.network_mut().heal();
         world.network_mut().set_config(NetworkConfig::default());
-        world.clocks_mut().let_run();
+        world.clocks_mut().resume_stalled();
         if options.processes.slow_steps {
             world.cluster_mut().slow_applications(false);
         }
@@ -684,7 +684,7 @@ impl Injector {
         repair(world, id);
         world.node_mut(id).resume();
         world.disk_mut(id).set_fault(None);
-        world.host_mut(id).spare();
+        world.host_mut(id).disarm_faults();
 
         // A worker with a pending crash may already have told the router that it's leaving, and a
         // real process always exits after that.

@@ -80,7 +80,7 @@ impl Traps {
         {
             self.leaves_behind_until = None;
             for id in 1..=world.hosts() {
-                world.host_mut(id).spare();
+                world.host_mut(id).disarm_faults();
             }
         }
 

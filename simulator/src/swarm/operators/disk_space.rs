@@ -90,7 +90,7 @@ fn has_exited(world: &World, id: u16) -> bool {
 fn reports_shortage(world: &World, id: u16) -> bool {
     world.node(id).is_some_and(|node| {
         node.status(world.local_now(Party::Node(id)))
-            .missing_room
+            .missing_space
             .is_some()
     })
 }

@@ -496,7 +496,7 @@ impl Operator {
         }
 
         let member = world.host(id).member()?;
-        let is_intact = world.node(id).is_some() && !world.host(id).began_alone();
+        let is_intact = world.node(id).is_some() && !world.host(id).started_as_sole_voter();
         if self.returns_volumes
             && is_intact
             && members.voters().count() >= 3
@@ -521,8 +521,9 @@ impl Operator {
             }
         };
         let host = world.host(id);
-        let is_rejected =
-            host.is_initial() && !host.began_alone() && (1..=world.hosts()).all(would_reject);
+        let is_rejected = host.is_initial()
+            && !host.started_as_sole_voter()
+            && (1..=world.hosts()).all(would_reject);
         if is_rejected && rng.random_bool(0.5) {
             world.node_mut(id).start();
             return Some(Task::ReuseIdentity { id, until });
@@ -542,7 +543,7 @@ impl Operator {
         world.node(id)?;
         let number = world.host(id).volume().stored()?.number;
         // A node whose old data makes it the only voter would elect itself.
-        if number == 0 || world.host(id).began_alone() || members.voters().count() < 3 {
+        if number == 0 || world.host(id).started_as_sole_voter() || members.voters().count() < 3 {
             return None;
         }
 
@@ -578,7 +579,7 @@ impl Operator {
         }
 
         world.node_mut(id).kill();
-        world.disk_mut(id).put_back(copy);
+        world.disk_mut(id).roll_back(copy);
         world.node_mut(id).start();
         Some(Task::RollBack {
             id,

@@ -20,7 +20,7 @@ use crate::checkers::Violation;
 use crate::streams::stream;
 use crate::swarm::options::{Options, random_delay};
 use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal};
-use crate::swarm::timing::LOOK_EVERY;
+use crate::swarm::timing::POLL_INTERVAL;
 
 /// Indices into the world's list of binaries.
 pub(super) const OLD: usize = 0;
@@ -140,7 +140,7 @@ impl Rollout {
         }
 
         let delay = if self.is_healed {
-            LOOK_EVERY
+            POLL_INTERVAL
         } else {
             random_delay(&mut self.rng, self.pace)
         };

@@ -1,6 +1,6 @@
 use std::fmt;
 
-use super::random::Draw;
+use super::random::Sampler;
 
 /// Aggregator faults, which only apply in `hovercraft++` mode.
 #[derive(Clone, PartialEq, Debug)]
@@ -16,7 +16,7 @@ pub struct AggregatorOptions {
 }
 
 impl AggregatorOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             crashes: sampler.chance("aggregator crashes", 0.5),
             pauses: sampler.chance("aggregator pauses", 0.5),

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::random::Draw;
+use super::random::Sampler;
 
 /// Fraction of runs with bundles.
 const SHARE: f64 = 0.7;
@@ -23,7 +23,7 @@ pub struct Bundles {
 }
 
 impl Bundles {
-    pub(super) fn generate(sampler: Draw) -> Option<Self> {
+    pub(super) fn generate(sampler: Sampler) -> Option<Self> {
         if !sampler.chance("bundles", SHARE) {
             return None;
         }

@@ -3,7 +3,7 @@ use std::time::Duration;
 use r2p2::wire::Policy;
 
 use super::bundles::Bundles;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// Client count and behavior.
@@ -25,7 +25,7 @@ pub struct ClientOptions {
 }
 
 impl ClientOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             with_sessions: sampler.range("clients", 1..=8),
             plain: if sampler.chance("plain", 0.3) {

@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::clients::ClientOptions;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 use crate::world::ClockConfig;
 
@@ -25,7 +25,7 @@ pub struct ClockOptions {
 }
 
 impl ClockOptions {
-    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, clients: &ClientOptions) -> Self {
         Self {
             drift_ppm_max: *sampler.pick("drift", &[0, 0, 200, 200, 200, 100_000]),
             // A large clock jump makes a node forget sessionless requests too early.

@@ -5,7 +5,7 @@ use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::{Mode, Timing};
 use r2p2::client::Route;
 
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// Cluster size, mode and timing.
@@ -31,7 +31,7 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             nodes: *sampler.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]),
             spares: if has_changing_members(sampler) {
@@ -113,15 +113,15 @@ impl ClusterOptions {
 
 /// Forces a router in front of independent nodes. Such runs are cheap, and no others cover that
 /// code.
-pub(super) fn is_routed(sampler: Draw) -> bool {
+pub(super) fn is_routed(sampler: Sampler) -> bool {
     sampler.chance("routed", 0.05)
 }
 
-pub(super) fn has_changing_members(sampler: Draw) -> bool {
+pub(super) fn has_changing_members(sampler: Sampler) -> bool {
     sampler.chance("members", 0.4)
 }
 
-fn mode(sampler: Draw) -> Mode {
+fn mode(sampler: Sampler) -> Mode {
     match *sampler.pick("mode", &MODES) {
         // A separate stream, so that adding this mode didn't change other seeds.
         Mode::Hovercraft if sampler.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,

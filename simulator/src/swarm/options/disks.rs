@@ -1,6 +1,6 @@
 use std::fmt;
 
-use super::random::Draw;
+use super::random::Sampler;
 use super::service::ServiceOptions;
 use crate::WorldConfig;
 use crate::world::{DiskConfig, SMALL_DISK, StorageConfig};
@@ -31,7 +31,7 @@ pub struct DiskOptions {
 }
 
 impl DiskOptions {
-    pub(super) fn generate(sampler: Draw, service: &ServiceOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, service: &ServiceOptions) -> Self {
         Self {
             speed: sampler.chance("durable", 0.4).then(|| DiskConfig {
                 latency: sampler.micros("sync", 1..=1_000),

@@ -9,7 +9,7 @@ use r2p2::client::Route;
 use r2p2::wire::Policy;
 
 use super::cluster::is_routed;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// Client timeout behind a router, where lost datagrams aren't retransmitted.
@@ -31,7 +31,7 @@ pub struct FrontendOptions {
 }
 
 impl FrontendOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         let has_gateway = sampler.chance("gateway", 0.3);
         let has_router = is_routed(sampler) || sampler.chance("router", 0.6);
 

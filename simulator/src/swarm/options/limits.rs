@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::clients::ClientOptions;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// More entries than any run appends.
@@ -45,7 +45,7 @@ pub struct LimitOptions {
 }
 
 impl LimitOptions {
-    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, clients: &ClientOptions) -> Self {
         Self {
             replier_queue_max: *sampler.pick("B", &[1, 2, 4, 32, 1024]),
             window_entries_max: *sampler.pick("P", &[1, 3, 16, 256, 4096, 4096]),
@@ -109,7 +109,7 @@ impl LimitOptions {
             limits.window_bytes_max = self.request_max;
             limits.catch_up_entries_max = 7;
             limits.in_step_entries_max = 20;
-            limits.held.count_max = 3;
+            limits.pending_appends.count_max = 3;
             limits.fetch.wanted_max = 16;
         }
     }

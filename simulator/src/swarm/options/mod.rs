@@ -1,7 +1,7 @@
 //! Everything about a run that its seed determines.
 //!
 //! Each part of [`Options`] generates its own fields and applies them to the [`WorldConfig`]; rules
-//! that span parts are methods of `Options`. Every field has its own random stream ([`Draw`]), so
+//! that span parts are methods of `Options`. Every field has its own random stream ([`Sampler`]), so
 //! adding an option doesn't change the others.
 
 mod aggregator;
@@ -50,7 +50,7 @@ pub use self::network::NetworkOptions;
 pub use self::operator::OperatorOptions;
 pub use self::partitions::PartitionOptions;
 pub use self::processes::ProcessOptions;
-pub use self::random::Draw;
+pub use self::random::Sampler;
 pub use self::schedule::{Fault, ScheduleOptions};
 pub use self::security::SecurityOptions;
 pub use self::service::{Schemas, ServiceOptions};
@@ -120,8 +120,8 @@ pub struct Options {
 
 impl Options {
     /// Generates the options for `seed`.
-    pub fn draw(seed: u64) -> Self {
-        let sampler = Draw::new(seed);
+    pub fn generate(seed: u64) -> Self {
+        let sampler = Sampler::new(seed);
         let cluster = ClusterOptions::generate(sampler);
         let frontend = FrontendOptions::generate(sampler);
         let service = ServiceOptions::generate(sampler);
@@ -180,7 +180,7 @@ impl Options {
         }
     }
 
-    fn prepare_restarts_and_upgrade(&mut self, sampler: Draw) {
+    fn prepare_restarts_and_upgrade(&mut self, sampler: Sampler) {
         // A rolling restart waits for each node in turn.
         if self.restarts_nodes() {
             self.schedule.fault_time += Duration::from_millis(150);
@@ -213,7 +213,7 @@ impl Options {
 
     /// Shortens the log so that faults overlap snapshot transfers. `has_disks` is the generated
     /// value, before the mode overrides it.
-    fn favor_snapshots(&mut self, sampler: Draw, has_disks: bool) {
+    fn favor_snapshots(&mut self, sampler: Sampler, has_disks: bool) {
         let has_service_faults = self.panics() || self.damages_state();
         if self.network.stragglers && !has_service_faults && sampler.chance("late snapshots", 0.4) {
             // Makes a follower need a snapshot while its Appends are held back.
@@ -239,7 +239,7 @@ impl Options {
     }
 
     /// Keeps the cluster busy while it recovers from a panic, a damaged state or laggards.
-    fn prepare_repairs(&mut self, sampler: Draw) {
+    fn prepare_repairs(&mut self, sampler: Sampler) {
         // Timers must be due at the panicking entry, with more entries queued behind it.
         if self.panics() {
             self.workload.reminders = 0.3;
@@ -329,7 +329,11 @@ impl Options {
         self.partitions.allow_long_tails(&mut config);
 
         if self.limits.small_windows {
-            windows::shrink(&mut config, Draw::new(self.seed), self.schedule.fault_time);
+            windows::shrink(
+                &mut config,
+                Sampler::new(self.seed),
+                self.schedule.fault_time,
+            );
         }
         if let Some(counted) = self.partitions.outage {
             config.node.timing.leaderless_max = counted;
@@ -774,14 +778,17 @@ mod tests {
 
     #[test]
     fn a_seed_always_draws_the_same_options() {
-        assert_eq!(Options::draw(7), Options::draw(7));
-        assert_ne!(Options::draw(7).to_string(), Options::draw(8).to_string());
+        assert_eq!(Options::generate(7), Options::generate(7));
+        assert_ne!(
+            Options::generate(7).to_string(),
+            Options::generate(8).to_string()
+        );
     }
 
     #[test]
     fn the_description_states_the_log_limit_that_the_nodes_get() {
         for seed in 0..200 {
-            let options = Options::draw(seed);
+            let options = Options::generate(seed);
             let entries_max = options.world().node.limits.retention.entries_max;
             assert!(
                 options
@@ -795,7 +802,7 @@ mod tests {
     #[test]
     fn drawn_options_stay_within_the_guarantees_of_the_protocol() {
         for seed in 0..2_000 {
-            let options = Options::draw(seed);
+            let options = Options::generate(seed);
             assert!((1..=9).contains(&options.cluster.nodes));
             assert!(
                 options.cluster.mode != Mode::Unreplicated
@@ -812,7 +819,7 @@ mod tests {
 
     #[test]
     fn most_variations_inherit_an_option() {
-        let tick = |seed| Options::draw(seed).cluster.tick;
+        let tick = |seed| Options::generate(seed).cluster.tick;
         let inherited = (0..100)
             .filter(|number| tick(variation(7, *number)) == tick(7))
             .count();
@@ -870,7 +877,7 @@ mod tests {
             partitions.splits && partitions.partial && processes.pauses && processes.kills > 0
         };
         (0..)
-            .map(Options::draw)
+            .map(Options::generate)
             .find(|options| has_all(options) && options.faults().len() > 8)
             .expect("some seed generates these faults")
     }

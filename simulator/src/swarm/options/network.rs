@@ -1,7 +1,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::random::{Draw, percent};
+use super::random::{Sampler, percent};
 use crate::{Latency, NetworkConfig, WorldConfig};
 
 /// The network during the fault phase, apart from partitions.
@@ -34,7 +34,7 @@ pub struct NetworkOptions {
 }
 
 impl NetworkOptions {
-    pub(super) fn generate(sampler: Draw, nodes: u16) -> Self {
+    pub(super) fn generate(sampler: Sampler, nodes: u16) -> Self {
         let lossy_receivers = sampler.chance("lossy receivers", 0.3);
         let loss_of = |id: u16| {
             if lossy_receivers {
@@ -89,7 +89,7 @@ impl NetworkOptions {
         config.client.remote = self.nats || self.multicast_failures;
         if let Some(turn) = self.turn {
             config.network.processing = turn;
-            config.read_at_once = 64;
+            config.read_batch_max = 64;
         }
     }
 
@@ -118,7 +118,7 @@ impl NetworkOptions {
 }
 
 /// Most networks have few kinds of faults, or none.
-fn links(sampler: Draw) -> NetworkConfig {
+fn links(sampler: Sampler) -> NetworkConfig {
     let mut network = NetworkConfig {
         latency: latency(sampler),
         in_order: sampler.chance("in order", 0.3),
@@ -149,7 +149,7 @@ fn links(sampler: Draw) -> NetworkConfig {
     network
 }
 
-fn latency(sampler: Draw) -> Latency {
+fn latency(sampler: Sampler) -> Latency {
     let min = sampler.micros("latency", 1..=50);
     match sampler.range("latency's shape", 0..10) {
         0 => Latency::Constant(min),

@@ -1,7 +1,7 @@
 use std::fmt;
 
 use super::cluster::has_changing_members;
-use super::random::Draw;
+use super::random::Sampler;
 use super::schedule::has_lasting_fault;
 
 /// Operator activity during the faults.
@@ -30,7 +30,7 @@ pub struct OperatorOptions {
 }
 
 impl OperatorOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         let members = has_changing_members(sampler);
         let changes = |what: &str| members && sampler.chance(what, 0.7);
         Self {

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::limits::LimitOptions;
-use super::random::Draw;
+use super::random::Sampler;
 use super::sessions::SessionOptions;
 use crate::WorldConfig;
 
@@ -34,7 +34,7 @@ pub struct PartitionOptions {
 
 impl PartitionOptions {
     pub(super) fn generate(
-        sampler: Draw,
+        sampler: Sampler,
         limits: &LimitOptions,
         sessions: &SessionOptions,
     ) -> Self {

@@ -4,7 +4,7 @@ use std::time::Duration;
 use super::cluster::{ClusterOptions, is_routed};
 use super::disks::DiskOptions;
 use super::limits::LimitOptions;
-use super::random::{Draw, percent};
+use super::random::{Sampler, percent};
 use crate::WorldConfig;
 use crate::world::{ExitDetectionConfig, Launch};
 
@@ -31,7 +31,7 @@ pub struct ProcessOptions {
 
 impl ProcessOptions {
     pub(super) fn generate(
-        sampler: Draw,
+        sampler: Sampler,
         cluster: &ClusterOptions,
         limits: &LimitOptions,
         disks: &DiskOptions,
@@ -67,7 +67,7 @@ impl ProcessOptions {
         disks: &DiskOptions,
         fault_time: Duration,
     ) {
-        config.ends = self.ends;
+        config.exit_detection = self.ends;
         if self.late_starts && cluster.is_replicated() {
             // A diskless initial member that dies during startup is lost to its group.
             let crashes = if disks.is_durable() {

@@ -8,9 +8,9 @@ use crate::swarm::seeds::seed_for;
 
 /// Samples values by name, each from its own random stream.
 #[derive(Clone, Copy)]
-pub struct Draw(u64);
+pub struct Sampler(u64);
 
-impl Draw {
+impl Sampler {
     /// Creates a sampler for `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)

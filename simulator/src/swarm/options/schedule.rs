@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::fault_kinds::{FaultId, LastingFault};
-use super::random::Draw;
+use super::random::Sampler;
 
 /// Limit per fault kind.
 pub(super) const FAULTS_MAX: u32 = 1_000;
@@ -30,7 +30,7 @@ pub struct ScheduleOptions {
 }
 
 impl ScheduleOptions {
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             fault_time: sampler.micros("fault time", 100_000..=2_000_000),
             fault_every: sampler.micros("fault every", 5_000..=150_000),
@@ -48,7 +48,7 @@ impl ScheduleOptions {
     }
 }
 
-pub(super) fn has_lasting_fault(sampler: Draw) -> bool {
+pub(super) fn has_lasting_fault(sampler: Sampler) -> bool {
     sampler.chance("lasting", 0.4)
 }
 

@@ -1,6 +1,6 @@
 use super::cluster::ClusterOptions;
 use super::frontend::FrontendOptions;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// Keys, encryption and attacks.
@@ -26,7 +26,7 @@ pub struct SecurityOptions {
 
 impl SecurityOptions {
     pub(super) fn generate(
-        sampler: Draw,
+        sampler: Sampler,
         cluster: &ClusterOptions,
         frontend: &FrontendOptions,
     ) -> Self {

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::random::Draw;
+use super::random::Sampler;
 use super::tables::Tables;
 use crate::WorldConfig;
 
@@ -25,7 +25,7 @@ pub struct ServiceOptions {
 
 impl ServiceOptions {
     /// Leaves `schemas` unset, because its probability depends on whether the run has an upgrade.
-    pub(super) fn generate(sampler: Draw) -> Self {
+    pub(super) fn generate(sampler: Sampler) -> Self {
         Self {
             schemas: None,
             tables: Tables::generate(sampler),

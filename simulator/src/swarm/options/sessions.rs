@@ -4,7 +4,7 @@ use std::time::Duration;
 use r2p2::client::ActsFor;
 
 use super::clients::ClientOptions;
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// A reply cache this large never evicts during a run.
@@ -37,7 +37,7 @@ pub struct SessionOptions {
 }
 
 impl SessionOptions {
-    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, clients: &ClientOptions) -> Self {
         let are_short = sampler.chance("short sessions", 0.2);
         Self {
             expiry: if are_short {

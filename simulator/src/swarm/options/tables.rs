@@ -7,7 +7,7 @@ use std::fmt;
 
 use hovercraft_core::config::SnapshotLimits;
 
-use super::random::Draw;
+use super::random::Sampler;
 
 /// Fraction of runs with a table.
 const SHARE: f64 = 0.25;
@@ -22,7 +22,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    pub(super) fn generate(sampler: Draw) -> Option<Self> {
+    pub(super) fn generate(sampler: Sampler) -> Option<Self> {
         if !sampler.chance("tables", SHARE) {
             return None;
         }

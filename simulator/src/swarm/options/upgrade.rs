@@ -1,5 +1,5 @@
 use super::disks::DiskOptions;
-use super::random::Draw;
+use super::random::Sampler;
 
 /// The rolling upgrade.
 #[derive(Clone, PartialEq, Debug)]
@@ -15,7 +15,7 @@ pub struct UpgradeOptions {
 }
 
 impl UpgradeOptions {
-    pub(super) fn generate(sampler: Draw, disks: &DiskOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, disks: &DiskOptions) -> Self {
         Self {
             is_wanted: sampler.chance("upgrade", if disks.is_durable() { 0.3 } else { 0.15 }),
             downgrades: sampler.chance("downgrades", 0.6),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use r2p2::wire::Session;
 
-use super::random::Draw;
+use super::random::Sampler;
 use crate::WorldConfig;
 
 /// When the microsecond counter in the *timing* extension wraps.
@@ -14,7 +14,7 @@ const LAST_ROUND: u64 = 0x7fff;
 
 /// Each change applies only half of the time, so that one full window doesn't keep the others
 /// empty.
-pub(super) fn shrink(config: &mut WorldConfig, sampler: Draw, fault_time: Duration) {
+pub(super) fn shrink(config: &mut WorldConfig, sampler: Sampler, fault_time: Duration) {
     let is_small = |name| sampler.chance(name, 0.5);
     let limits = &mut config.node.limits;
     let indexed = limits.window_entries_max.max(16);

@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::clients::ClientOptions;
-use super::random::{Draw, percent};
+use super::random::{Sampler, percent};
 use super::sessions::SessionOptions;
 
 /// The number, pace and mix of client operations.
@@ -33,7 +33,7 @@ pub struct WorkloadOptions {
 }
 
 impl WorkloadOptions {
-    pub(super) fn generate(sampler: Draw, clients: &ClientOptions) -> Self {
+    pub(super) fn generate(sampler: Sampler, clients: &ClientOptions) -> Self {
         Self {
             operations: sampler.range("operations", 20..=200),
             // A single read goes through the log, so direct reads need several operations in

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::World;
 use crate::swarm::options::Options;
-use crate::swarm::timing::{HEAL_BOUND, LOOK_EVERY};
+use crate::swarm::timing::{HEAL_BOUND, POLL_INTERVAL};
 use crate::swarm::workload::Workload;
 
 /// Timers further out than this aren't awaited.
@@ -74,7 +74,7 @@ pub(super) fn finish(
 
         match (timer, undelivered) {
             (None, None) => break,
-            _ if world.now() < end => world.run_for(LOOK_EVERY),
+            _ if world.now() < end => world.run_for(POLL_INTERVAL),
             (Some(at), _) => {
                 return Err(format!(
                     "the timer for {at:?} does not fire in an idle cluster"

@@ -28,7 +28,7 @@ use super::service::exercised::Exercised;
 use super::service::judge;
 use super::service::observed::Observed;
 use super::service::plan::Plan;
-use super::timing::{HEAL_BOUND, LOOK_EVERY};
+use super::timing::{HEAL_BOUND, POLL_INTERVAL};
 use super::verdict::Verdict;
 use super::workload::{Workload, age_of_client};
 use crate::checkers::Violation;
@@ -200,7 +200,7 @@ fn observed_world(
             program
         }
     };
-    World::with_programs(config, plan.ages().iter().copied().map(program).collect())
+    World::with_builds(config, plan.ages().iter().copied().map(program).collect())
 }
 
 /// Returns a description of whatever failed to recover.
@@ -285,7 +285,7 @@ fn run_faults(
         let next = end
             .min(injector.next())
             .min(workload.next())
-            .min(world.now() + LOOK_EVERY);
+            .min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
 }
@@ -332,7 +332,7 @@ fn recover(
         if (waits_for.is_none() && world.now() >= earliest_end) || world.now() >= end {
             break;
         }
-        let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
+        let next = end.min(workload.next()).min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
 

@@ -59,8 +59,8 @@ pub const STATES: &[(&str, &str)] = &[
         "restarts_for_damage",
     ),
     ("clusters created by init", "clusters_founded"),
-    ("binaries replaced", "programs_replaced"),
-    ("binaries refused: too old", "programs_refused"),
+    ("binaries replaced", "builds_replaced"),
+    ("binaries refused: too old", "builds_refused"),
     ("log entries replaced by a new leader", "entries_replaced"),
     (
         "leaders with a shorter log than another node",
@@ -135,7 +135,7 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     ("snapshots taken", "snapshots_taken"),
     ("snapshots failed: no space", "snapshots_out_of_space"),
-    ("holds abandoned: no space", "holds_given_up"),
+    ("holds abandoned: no space", "holds_abandoned"),
     ("restarts: no space", "restarts_for_space"),
     ("disks freed by the operator", "disks_freed_by_operator"),
     ("snapshots received", "snapshots_received"),
@@ -185,7 +185,7 @@ pub const STATES: &[(&str, &str)] = &[
     ),
     (
         "requests dropped: abandoned by their client",
-        "requests_refused_given_up",
+        "requests_refused_abandoned",
     ),
     ("requests marked: standing queue", "requests_marked"),
     ("requests refused: too long", "requests_refused_too_long"),

@@ -174,7 +174,7 @@ mod tests {
     /// Returns the seeds of a swarm in which only run 2 reaches a rare situation. Runs start in
     /// groups of `at_once` and finish in reverse order.
     fn seeds(at_once: usize) -> Vec<u64> {
-        let mut report = Report::of(&Options::draw(1), Verdict::Clean);
+        let mut report = Report::of(&Options::generate(1), Verdict::Clean);
         let mut explorer = Explorer::new(1, 0);
         let mut seeds = Vec::new();
         while seeds.len() < 200 {

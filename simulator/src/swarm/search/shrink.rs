@@ -386,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_run_that_did_not_fail_stays_unchanged() {
-        let clean = Report::of(&Options::draw(1), Verdict::Clean);
+        let clean = Report::of(&Options::generate(1), Verdict::Clean);
         let shrunk = shrink(
             &Simulation::of_registers(),
             &Case::of(1),

@@ -17,7 +17,7 @@ use hovercraft_core::{LogIndex, QueryContext};
 use r2p2::Instant;
 
 use super::age::Age;
-use crate::probe::{Action, Call, CallResult, Done};
+use crate::probe::{Action, Call, CallOutput, CallResult};
 
 /// Snapshot budget for comparing replicas. Small states are compared after every call, and large
 /// ones less often.
@@ -80,7 +80,7 @@ pub(crate) enum Finding {
     Results {
         call: Call,
         by: [Replica; 2],
-        found: [Done; 2],
+        found: [CallOutput; 2],
     },
     /// Two replicas have different states after the same log.
     States {
@@ -91,14 +91,14 @@ pub(crate) enum Finding {
     /// An invariant was violated by a call.
     Invariant {
         call: Call,
-        done: Done,
+        done: CallOutput,
         name: String,
         state: Option<Bytes>,
     },
     /// Table keys sort wrongly, or a failed transaction wasn't fully rolled back.
     Audited {
         call: Call,
-        done: Done,
+        done: CallOutput,
         mistake: Mistake,
     },
     Panicked {
@@ -135,7 +135,7 @@ pub(crate) enum Finding {
     /// read.
     Refused {
         call: Call,
-        done: Done,
+        done: CallOutput,
         by: Replica,
     },
 }
@@ -171,7 +171,7 @@ pub(crate) type Place = (LogIndex, u32);
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) call: Call,
-    pub(crate) done: Done,
+    pub(crate) done: CallOutput,
     /// The first replica to execute the call.
     pub(super) by: Replica,
 }
@@ -246,7 +246,7 @@ impl Executed {
         &mut self,
         progress: &mut Progress,
         call: &Call,
-        done: &Done,
+        done: &CallOutput,
         state: impl FnOnce() -> Result<State, String>,
     ) -> bool {
         let index = call.context.index();
@@ -375,7 +375,7 @@ impl Executed {
         })
     }
 
-    pub(super) fn read(&mut self, progress: &Progress, call: Call, done: Done) {
+    pub(super) fn read(&mut self, progress: &Progress, call: Call, done: CallOutput) {
         let index = call.context.index();
         self.track_request(&call, &done);
         if progress.has_other_log {
@@ -425,7 +425,7 @@ impl Executed {
                 .any(|(other, given)| other == request && given == answer)
     }
 
-    fn track_request(&mut self, call: &Call, done: &Done) {
+    fn track_request(&mut self, call: &Call, done: &CallOutput) {
         let (Action::Write(request) | Action::Read(request)) = &call.action else {
             return;
         };

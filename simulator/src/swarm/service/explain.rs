@@ -13,7 +13,7 @@ use super::plan::Plan;
 use super::replay::ServiceCopy;
 use super::shortest::shortest;
 use crate::checkers::Violation;
-use crate::probe::{Action, Call, CallResult, Done};
+use crate::probe::{Action, Call, CallOutput, CallResult};
 
 /// Copies used to detect nondeterminism. Each has a 50% chance of iterating over two hash map items
 /// in the same order as the first.
@@ -172,7 +172,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     }
 }
 
-fn outcome(plan: &Plan, call: &Call, done: &Done) -> String {
+fn outcome(plan: &Plan, call: &Call, done: &CallOutput) -> String {
     let texts = plan.texts(call.context.version());
     format!("\n  {}\n  result: {}", texts.call(call), texts.done(done))
 }
@@ -182,7 +182,7 @@ fn describe_results(
     log: &Executed,
     call: &Call,
     by: [Replica; 2],
-    [known, found]: &[Done; 2],
+    [known, found]: &[CallOutput; 2],
 ) -> Violation {
     let index = call.context.index();
     let texts = plan.texts(call.context.version());
@@ -254,7 +254,7 @@ fn describe_states(
     )
 }
 
-fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &Done) -> Violation {
+fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutput) -> Violation {
     let mut copy = copy_before(plan, log, call, Age::New);
     let before = copy.state();
     copy.call(call);
@@ -314,7 +314,7 @@ fn cause_in_upgrade(
     log: &Executed,
     call: &Call,
     by: [Replica; 2],
-    results: &[&Done],
+    results: &[&CallOutput],
 ) -> Option<String> {
     let old = plan.first_version();
     let new = plan.new.version();
@@ -333,7 +333,7 @@ fn cause_in_upgrade(
     }
 
     let before = plan.build(Age::Old);
-    let is_unreadable = |done: &&Done| {
+    let is_unreadable = |done: &&CallOutput| {
         let has_unreadable_reply = match &done.answer {
             CallResult::Reply(reply) => (before.texts.reply_value)(reply).is_none(),
             _ => false,

@@ -22,7 +22,7 @@ use super::age::Age;
 use super::executed::{Finding, Log, Logs, Progress, State, lock};
 use super::plan::Plan;
 use crate::panics;
-use crate::probe::{Action, Call, CallResult, Done, Made, Probe};
+use crate::probe::{Action, Call, CallOutput, CallResult, Probe, RecordedCall};
 
 /// Message of a panic that a request triggers on purpose, which doesn't count as a service bug.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
@@ -35,7 +35,7 @@ pub(crate) struct Observed {
     log: Option<Log>,
     progress: Progress,
     /// Calls that the checkers haven't consumed yet.
-    made: RefCell<Vec<Made>>,
+    made: RefCell<Vec<RecordedCall>>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
@@ -71,7 +71,7 @@ impl Observed {
         Self::of(applier).is_some_and(|service| service.is_damaged)
     }
 
-    fn take_calls(&self) -> Vec<Made> {
+    fn take_calls(&self) -> Vec<RecordedCall> {
         self.made.take()
     }
 
@@ -97,7 +97,7 @@ impl Observed {
         let answer = reporting_panics(log, &call, || {
             call.action.execute(&mut *self.machine, context, reply)
         });
-        let done = Done {
+        let done = CallOutput {
             answer,
             messages: context.effects().messages[earlier..].to_vec(),
         };
@@ -113,7 +113,7 @@ impl Observed {
 
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.made.get_mut().push(Made {
+        self.made.get_mut().push(RecordedCall {
             call,
             done,
             next_timer,
@@ -125,7 +125,7 @@ impl Observed {
     /// A `Service` may only refuse requests that the active version can't decode, or that reuse an
     /// idempotency key. A refused write must still be ordered as a write, so that the refusal is
     /// cached.
-    fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
+    fn check_refusal(&self, log: &Log, call: &Call, done: &CallOutput) {
         let active = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
             (CallResult::Refused(reason), Action::Write(request)) => {
@@ -149,7 +149,7 @@ impl Observed {
         }
     }
 
-    fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
+    fn check_invariants(&self, log: &Log, call: &Call, done: &CallOutput) {
         for invariant in &self.plan.build(self.progress.replica.age()).invariants {
             let name = match panics::catch(|| (invariant.holds)(&*self.machine)) {
                 Err(message) if message.starts_with(UNREADABLE) => continue,
@@ -235,13 +235,13 @@ impl Machine for Observed {
         };
         let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
         let ((), expiry) = time_use::observe(query);
-        let done = Done {
+        let done = CallOutput {
             answer: CallResult::of(reply),
             messages: Vec::new(),
         };
 
         self.check_refusal(log, &call, &done);
-        self.made.borrow_mut().push(Made {
+        self.made.borrow_mut().push(RecordedCall {
             call: call.clone(),
             done: done.clone(),
             next_timer: None,

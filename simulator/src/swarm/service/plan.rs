@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use super::age::Age;
 use super::executed::{Executed, Replica};
 use super::operation::Operation;
-use crate::probe::{Action, Call, CallResult, Done};
+use crate::probe::{Action, Call, CallOutput, CallResult};
 use crate::swarm::options::{Options, Schemas};
 use crate::swarm::verdict::Verdict;
 use crate::world::SERVICE_NAME;
@@ -381,7 +381,7 @@ impl Texts {
         }
     }
 
-    pub(super) fn done(&self, done: &Done) -> String {
+    pub(super) fn done(&self, done: &CallOutput) -> String {
         let mut text = self.answer(&done.answer);
         for (client, message) in &done.messages {
             _ = write!(

@@ -17,7 +17,7 @@ use super::executed::{Executed, Finding, Place, Record, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;
-use crate::probe::{Action, Call, Done};
+use crate::probe::{Action, Call, CallOutput};
 
 /// Probability of going through a snapshot and restore at each recorded state.
 const RESTORES: f64 = 0.1;
@@ -86,7 +86,7 @@ impl<'a> ServiceCopy<'a> {
     }
 
     /// Executes a call of the active version.
-    pub(super) fn call(&mut self, call: &Call) -> Done {
+    pub(super) fn call(&mut self, call: &Call) -> CallOutput {
         let mut reply = Reply::new(call.reply_max);
         // Timers fire through the log's calls.
         if let Action::Timer(id) = call.action {
@@ -95,7 +95,7 @@ impl<'a> ServiceCopy<'a> {
 
         let context = &mut Context::new(call.context, &mut self.effects);
         let answer = call.action.execute(&mut *self.machine, context, &mut reply);
-        Done {
+        CallOutput {
             answer,
             messages: std::mem::take(&mut self.effects.messages),
         }

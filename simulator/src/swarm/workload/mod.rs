@@ -409,7 +409,7 @@ impl Workload {
         }
         let ticket = world
             .client_mut(number)
-            .hand_in(Duration::ZERO, class, request.clone())?;
+            .enqueue(Duration::ZERO, class, request.clone())?;
 
         let client = &mut self.clients[number];
         let pending = Outstanding {

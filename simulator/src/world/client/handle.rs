@@ -61,7 +61,7 @@ impl<'a> ClientMut<'a> {
         class: Class,
         body: impl Into<Bytes>,
     ) -> Result<Ticket, SubmitError> {
-        let submitted = self.hand_in(Duration::ZERO, class, body.into());
+        let submitted = self.enqueue(Duration::ZERO, class, body.into());
         self.drive();
         submitted
     }
@@ -71,7 +71,7 @@ impl<'a> ClientMut<'a> {
         &mut self,
         operations: impl IntoIterator<Item = (Class, Bytes)>,
     ) -> Vec<Ticket> {
-        let submit = |(class, body)| self.hand_in(Duration::ZERO, class, body);
+        let submit = |(class, body)| self.enqueue(Duration::ZERO, class, body);
         let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
         self.drive();
         tickets.expect("the client has not reached its limits")
@@ -82,7 +82,7 @@ impl<'a> ClientMut<'a> {
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn hand_in(
+    pub fn enqueue(
         &mut self,
         waited: Duration,
         class: Class,

@@ -156,7 +156,7 @@ impl ClientHost {
             };
 
             let session = self.unread_session.or(session);
-            self.session_use.took(session, &event);
+            self.session_use.event_consumed(session, &event);
             self.events.push((now, session, event));
         }
     }
@@ -281,6 +281,6 @@ fn contacts(world: &WorldConfig) -> Contacts {
             .map(|id| (NodeId(id), request_address(id)))
             .collect(),
         group,
-        group_stays: world.has_forwarder(),
+        has_frontend: world.has_forwarder(),
     }
 }

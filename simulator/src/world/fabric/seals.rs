@@ -148,14 +148,14 @@ impl Seals {
     }
 
     /// Whether the party's latest process read the current key file.
-    pub fn has_present_keys(&self, party: Party) -> bool {
+    pub fn has_current_keys(&self, party: Party) -> bool {
         self.machines
             .get(&party)
             .is_some_and(|machine| machine.steps_read == self.steps)
     }
 
     /// Reverts a machine to the original key file.
-    pub fn put_back_first_keys(&mut self, party: Party) {
+    pub fn revert_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
         machine.file = None;
         machine.steps = 0;
@@ -252,7 +252,7 @@ impl Seals {
             }
 
             let id = self.checker.started(party, now);
-            self.checker.has_keys_after(id, machine.steps);
+            self.checker.set_rotation_steps(id, machine.steps);
             machine.protectors.push(Protector { id, core });
         }
         machine.steps_read = machine.steps;
@@ -385,7 +385,7 @@ impl Seals {
         let Some(range) = core.open(time, socket, sealed.from, &mut bytes) else {
             let is_key_unknown = core.counters().packets_refused_unknown_key > unknown_keys;
             if is_key_unknown && !sealed.is_corrupt {
-                return (None, self.checker.lacks_key(*id, sealed.wire()));
+                return (None, self.checker.check_unknown_key(*id, sealed.wire()));
             }
             return (None, Ok(()));
         };

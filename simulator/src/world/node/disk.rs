@@ -68,7 +68,7 @@ impl<'a> DiskMut<'a> {
     ///
     /// # Panics
     /// If the node is running or has no disk.
-    pub fn put_back(&mut self, copy: DataCopy) {
+    pub fn roll_back(&mut self, copy: DataCopy) {
         let host = &mut self.nodes[self.id];
         host.put_back(copy);
         if let Some(me) = host.member() {

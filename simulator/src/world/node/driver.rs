@@ -240,7 +240,7 @@ impl<'a> Driver<'a> {
             .stopped(NodeId(self.id), &reason);
         self.cx.judge(found);
         if matches!(reason, StopReason::Incompatible(_)) {
-            self.cx.tally.count("programs_refused");
+            self.cx.tally.count("builds_refused");
         }
 
         let next = if reason.is_damage() {

@@ -107,7 +107,7 @@ impl<'a> NodeMut<'a> {
         if started.is_new_build {
             let number = host.program();
             let version = self.cx.programs[number].versions().version();
-            self.cx.tally.count("programs_replaced");
+            self.cx.tally.count("builds_replaced");
             self.cx.record(EventKind::Installed {
                 id,
                 number,
@@ -191,7 +191,7 @@ impl<'a> NodeMut<'a> {
                 to: self.id,
                 about: member.node().0,
             });
-            self.call(|node, now| node.handle_peer_gone(now, member, boot_id));
+            self.call(|node, now| node.handle_peer_exit(now, member, boot_id));
         }
     }
 
@@ -265,7 +265,9 @@ impl<'a> NodeMut<'a> {
         if let Some(node) = self.nodes[self.id].node()
             && node.disputed_at().is_some()
         {
-            self.cx.checkers_of(self.id).defers(NodeId(self.id));
+            self.cx
+                .checkers_of(self.id)
+                .adopts_leader_state(NodeId(self.id));
         }
         self.call(|node, _| node.accept_state_of_leader());
     }
@@ -288,7 +290,7 @@ impl<'a> NodeMut<'a> {
         self.fabric
             .reroute(self.id, self.nodes[self.id].addresses());
         self.cx.observer.faults_mut().moves += 1;
-        self.tell_address(self.id);
+        self.announce_address(self.id);
     }
 
     /// Moves the host back to its previous address.
@@ -296,11 +298,11 @@ impl<'a> NodeMut<'a> {
         self.nodes[self.id].move_back();
         self.fabric
             .reroute(self.id, self.nodes[self.id].addresses());
-        self.tell_address(self.id);
+        self.announce_address(self.id);
     }
 
     /// Tells the node the current address of node `of`, like a name server.
-    pub fn tell_address(&mut self, of: u16) {
+    pub fn announce_address(&mut self, of: u16) {
         let addresses = self.nodes[of].addresses();
         let Some(node) = self.nodes[self.id].node_mut() else {
             return;
@@ -375,7 +377,7 @@ impl<'a> NodeMut<'a> {
         }
 
         let before = self.nodes[id].packets();
-        for number in 0..self.cx.config.read_at_once {
+        for number in 0..self.cx.config.read_batch_max {
             let Some((datagram, arrived)) = self.nodes[id].backlog().pop() else {
                 break;
             };

@@ -114,7 +114,7 @@ pub struct Host {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostSettings {
     /// Index of the build for the next start; see
-    /// [`World::with_programs`](crate::World::with_programs).
+    /// [`World::with_builds`](crate::World::with_builds).
     pub program: usize,
     /// Build id for the next start. 0 means `program + 1`.
     pub build: u64,
@@ -127,7 +127,7 @@ pub struct HostSettings {
     pub sessions: Option<SessionLimits>,
     /// Overrides [`NetworkConfig::processing`](crate::NetworkConfig::processing).
     pub processing: Option<Duration>,
-    /// Extra CPU time per datagram received or sent in a [batch](WorldConfig::read_at_once). The
+    /// Extra CPU time per datagram received or sent in a [batch](WorldConfig::read_batch_max). The
     /// node does nothing else until its next batch ends.
     pub datagram_time: Duration,
     /// Time the service takes per request, on its own thread.
@@ -221,7 +221,7 @@ impl Host {
 
     /// Whether the node's initial membership has it as the only voter, so that restarting with it
     /// elects the node unilaterally.
-    pub fn began_alone(&self) -> bool {
+    pub fn started_as_sole_voter(&self) -> bool {
         self.identity
             .as_ref()
             .is_some_and(|(me, first)| first.voters().eq([*me]))
@@ -297,9 +297,9 @@ impl Host {
     }
 
     /// Cancels a pending [`crash_after`](Self::crash_after) and any disk traps.
-    pub fn spare(&mut self) {
+    pub fn disarm_faults(&mut self) {
         self.crash_after = None;
-        self.volume.spare();
+        self.volume.disarm_traps();
     }
 
     /// Drains the results of completed [local reads](crate::world::NodeMut::read_locally).
@@ -530,7 +530,7 @@ impl Host {
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
         let node = self
             .volume
-            .with_journal(|_, wal| {
+            .with_wal(|_, wal| {
                 Node::restart(clock.local(now), config, program.classifier(), stored, wal)
             })
             .expect("synced data is complete");
@@ -780,7 +780,7 @@ impl Host {
         drained.end = self.poll_outputs(now, checkers, &mut drained);
         drained.sends.sort_by_key(|output| !output.is_urgent());
 
-        if drained.found.is_ok() && checkers.are_on() {
+        if drained.found.is_ok() && checkers.is_enabled() {
             // A node that dies mid-step may leave work in its queues.
             let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();
             drained.found = self
@@ -835,7 +835,7 @@ impl Host {
 
             match output {
                 Output::Apply(work) => {
-                    drained.judge(checkers.gives_work(process.node()));
+                    drained.judge(checkers.dispatches_work(process.node()));
                     let delay = match work {
                         Work::Install(_) => self.volume.snapshot_store().take_delay(Step::Install),
                         _ => Duration::ZERO,
@@ -913,7 +913,7 @@ impl Host {
         is_settled: bool,
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        if !checkers.are_on() {
+        if !checkers.is_enabled() {
             return Ok(());
         }
         let Some(process) = &mut self.process else {

@@ -160,7 +160,7 @@ impl Nodes {
 
         let boot_id = self[id].boot_id();
         for host in self.hosts.iter().filter(|host| host.id() != id) {
-            if let Some(delay) = cx.config.ends.sample_delay(&mut self.exit_delays) {
+            if let Some(delay) = cx.config.exit_detection.sample_delay(&mut self.exit_delays) {
                 let exit = ScheduledEvent::ProcessExit {
                     to: host.id(),
                     process: host.starts(),

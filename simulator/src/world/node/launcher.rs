@@ -184,7 +184,7 @@ impl<'a> Launcher<'a> {
             }
             Err(Refusal::Incompatible(_)) => {
                 host.record_rejected_build();
-                self.cx.tally.count("programs_refused");
+                self.cx.tally.count("builds_refused");
                 "cannot start with its build"
             }
             Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "cannot start",

@@ -272,7 +272,7 @@ impl Process {
     /// a violation, because it's a stall that the next tick would hide.
     fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
         let too_old = self.node.counters().requests_refused_waited_too_long;
-        self.node.unsettle();
+        self.node.leave_fast_path();
         let output = self.node.poll_output(now);
 
         let may_wait = match &output {
@@ -281,7 +281,7 @@ impl Process {
             Output::LocalReadFailed { .. } => true,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_)),
             // A progress report evicts entries from memory, which a leader then reads ahead.
-            Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
+            Output::SnapshotStore(SnapshotStoreWork::ReadWal { .. }) => self.has_evicted,
             Output::SnapshotStore(work) => matches!(work, SnapshotStoreWork::Export),
             Output::Persist(batch) => {
                 batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
@@ -457,7 +457,7 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        if checkers.are_on() {
+        if checkers.is_enabled() {
             drained.judge(
                 checkers
                     .snapshots()
@@ -517,7 +517,7 @@ impl Process {
 
     fn desync_restored(&mut self) {
         if let Some(restored) = &mut self.restored {
-            restored.lose_track();
+            restored.stop_following();
         }
     }
 
@@ -582,7 +582,7 @@ impl Process {
             }
 
             if let Work::Apply(operation) = &work
-                && checkers.are_on()
+                && checkers.is_enabled()
             {
                 drained.judge(checkers.applied(node, operation, effect, applier));
                 checkers.record_state(node, operation, applier);
@@ -591,7 +591,7 @@ impl Process {
                 }
             }
             let is_pull = matches!(work, Work::Pull { .. });
-            if checkers.are_on() && !is_pull {
+            if checkers.is_enabled() && !is_pull {
                 let owed_replies =
                     owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
                 drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));

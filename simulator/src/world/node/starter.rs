@@ -145,7 +145,7 @@ impl Starter {
             epoch: u64::MAX,
             nodes: nodes.collect(),
             group: Receivers::Unicast(Vec::new()),
-            group_stays: false,
+            has_frontend: false,
         };
 
         let link = Link(Rc::new(RefCell::new(Shared {

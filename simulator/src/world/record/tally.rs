@@ -56,7 +56,7 @@ const RARE_COUNTERS: [&str; 12] = [
     "leaders_with_much_shorter_log",
 ];
 
-const PROGRAM_COUNTERS: [&str; 2] = ["programs_replaced", "programs_refused"];
+const PROGRAM_COUNTERS: [&str; 2] = ["builds_replaced", "builds_refused"];
 
 /// The world's own counters, plus the totals of nodes and aggregators that have exited.
 #[derive(Debug)]

@@ -137,11 +137,7 @@ impl Forwarder {
                 };
 
                 let sent: Vec<Bytes> = sent.iter().map(|(_, packet)| packet.clone()).collect();
-                Admission::needed_to_refuse(
-                    in_flight,
-                    Admission::limit_for(&packet, limit),
-                    &sent,
-                )?;
+                Admission::check_rejection(in_flight, Admission::limit_for(&packet, limit), &sent)?;
                 // The gateway may apply its limit from either before or after the packet.
                 let limit = core.limit().max(limit);
                 admission.check(now, limit, from, is_from_node, &packet, &sent)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hovercraft_core::storage::{Persist, Storage, StorageError};
 use hovercraft_storage::group_commit::{REST_AFTER, commit};
-use hovercraft_storage::{DiskJournal, DiskStorage};
+use hovercraft_storage::{DiskStorage, DiskWal};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 
@@ -41,7 +41,7 @@ impl DiskConfig {
 #[derive(Debug)]
 pub(super) struct DiskThread {
     store: DiskStorage,
-    journal: DiskJournal,
+    wal: DiskWal,
     /// The batches being synced.
     group: Vec<Persist>,
     /// Batches waiting for the next sync.
@@ -49,7 +49,7 @@ pub(super) struct DiskThread {
     rest: Rest,
 }
 
-/// When to let the store do its idle work with `Storage::rest`.
+/// When to let the store do its idle work with `Storage::on_idle`.
 #[derive(Clone, Copy, Debug)]
 enum Rest {
     Never,
@@ -60,18 +60,18 @@ enum Rest {
 
 impl DiskThread {
     pub(super) fn new(store: DiskStorage) -> Self {
-        let journal = store.journal();
+        let wal = store.wal();
         Self {
             store,
-            journal,
+            wal,
             group: Vec::new(),
             queue: Vec::new(),
             rest: Rest::Never,
         }
     }
 
-    pub(super) fn journal(&mut self) -> &mut DiskJournal {
-        &mut self.journal
+    pub(super) fn wal(&mut self) -> &mut DiskWal {
+        &mut self.wal
     }
 
     pub(super) fn push(&mut self, batch: Persist) {
@@ -110,7 +110,7 @@ impl DiskThread {
             Rest::Soon => self.rest = Rest::At(now + REST_AFTER),
             Rest::At(due) if due <= now => {
                 self.rest = Rest::Never;
-                self.store.rest()?;
+                self.store.on_idle()?;
                 return Ok(true);
             }
             Rest::At(_) | Rest::Never => {}

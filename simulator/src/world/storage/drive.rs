@@ -14,7 +14,7 @@ use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::{
-    Data, DiskSpace, Identity, Journal as _, Persist, Storage, StorageError, Stored,
+    Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Wal as _,
 };
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
@@ -23,7 +23,7 @@ use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
 use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX, file_name};
-use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, space, tables};
+use hovercraft_storage::{DiskStorage, DiskWal, Safety, StoreConfig, space, tables};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
@@ -130,7 +130,7 @@ pub(super) enum NextStart {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreDamage {
     /// All WAL segments are gone.
-    Journal,
+    Wal,
     /// The manifest's registers are gone, and the node's identity with them.
     Registers,
     /// Only empty directories are left.
@@ -256,8 +256,8 @@ impl Drive {
     }
 
     /// Tries to produce a copy in which bit flips have destroyed the term and vote.
-    pub(super) fn copy_with_lost_vote(&mut self, journal: &DiskJournal) -> Option<DataCopy> {
-        let places = journal.locate_vote(self.stored().hard_state);
+    pub(super) fn copy_with_lost_vote(&mut self, wal: &DiskWal) -> Option<DataCopy> {
+        let places = wal.locate_vote(self.stored().hard_state);
         for _ in 0..ATTEMPTS {
             let copy = DataCopy {
                 is_damaged: true,
@@ -502,7 +502,7 @@ impl Drive {
         let place = if self.rng.random() {
             self.inspect(&self.disk)
                 .ok()
-                .and_then(|(_, journal)| journal.locate(index))
+                .and_then(|(_, wal)| wal.locate(index))
         } else {
             self.pick_file_range()
         };
@@ -541,10 +541,10 @@ impl Drive {
 
     /// Flips bits in the WAL batches holding the term and vote.
     fn rot_vote(&mut self) {
-        let Ok((stored, journal)) = self.inspect(&self.disk) else {
+        let Ok((stored, wal)) = self.inspect(&self.disk) else {
             return;
         };
-        let places = journal.locate_vote(stored.hard_state);
+        let places = wal.locate_vote(stored.hard_state);
         flip_vote(&self.disk, &places, &mut self.losses);
         self.damaged
             .extend(places.into_iter().map(|(path, _)| path));
@@ -555,7 +555,7 @@ impl Drive {
         let files = self.disk.files();
         let data = Path::new(DATA);
         let directories = match damage {
-            StoreDamage::Journal => &[""][..],
+            StoreDamage::Wal => &[""][..],
             StoreDamage::Registers => &[MANIFEST],
             StoreDamage::Files => &["", MANIFEST, SNAPSHOTS],
         };
@@ -812,9 +812,9 @@ impl Drive {
         snapshots: &[SnapshotInfo],
         checkpoint: Option<SnapshotInfo>,
     ) -> Result<(), String> {
-        let (mut stored, mut journal) = self.inspect(copy).map_err(|error| error.detail())?;
+        let (mut stored, mut wal) = self.inspect(copy).map_err(|error| error.detail())?;
         self.exempt_damage(&mut stored, self.stored());
-        self.acknowledged.check(&stored, &mut journal)?;
+        self.acknowledged.check(&stored, &mut wal)?;
 
         let (base, _) = stored.log.base();
         let covers_base = snapshots
@@ -890,11 +890,11 @@ impl Drive {
         self.cut_power_of(&copy);
 
         let found = self.inspect(&copy).map_err(|error| error.detail());
-        let checked = found.and_then(|(mut stored, mut journal)| {
+        let checked = found.and_then(|(mut stored, mut wal)| {
             let mut expected = self.acknowledged.clone();
             expected.crashed_after(stored.number);
             self.exempt_damage(&mut stored, expected.stored());
-            expected.loaded(&stored, &mut journal, false)
+            expected.loaded(&stored, &mut wal, false)
         });
         let checked = checked
             .map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}"));
@@ -906,7 +906,7 @@ impl Drive {
     ///
     /// Half the time the power fails first. That can destroy the safety marker after the last
     /// group, which the store then treats as an incomplete write.
-    pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
+    pub(super) fn audit_damage(&mut self, wal: &DiskWal) -> Result<(), String> {
         let Stored {
             number,
             hard_state,
@@ -920,7 +920,7 @@ impl Drive {
         } else {
             self.audits.random_range(base..=last)
         };
-        let Some((path, offsets)) = journal.locate(index) else {
+        let Some((path, offsets)) = wal.locate(index) else {
             return Ok(());
         };
 
@@ -954,18 +954,15 @@ impl Drive {
                     stored.hard_state, stored.log
                 ))
             }
-            Ok((_, mut journal)) => {
-                let record = journal
+            Ok((_, mut wal)) => {
+                let record = wal
                     .read(index, 0)
                     .ok()
                     .and_then(|mut records| records.pop());
                 match record {
                     // The node recognizes a replaced record by its term.
                     Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
-                    _ => self
-                        .acknowledged
-                        .check_read(&mut journal, index, 0)
-                        .map(drop),
+                    _ => self.acknowledged.check_read(&mut wal, index, 0).map(drop),
                 }
             }
             Err(_) => Ok(()),
@@ -975,9 +972,9 @@ impl Drive {
 
     /// Checks that bit flips can't silently change the term or vote. The store may refuse to load,
     /// but may only drop the end of the WAL if the safety marker is damaged too.
-    pub(super) fn audit_vote(&mut self, journal: &DiskJournal) -> Result<(), String> {
+    pub(super) fn audit_vote(&mut self, wal: &DiskWal) -> Result<(), String> {
         let copy = self.copy_of_disk(0);
-        let places = journal.locate_vote(self.stored().hard_state);
+        let places = wal.locate_vote(self.stored().hard_state);
         let is_marked = flip_vote(&copy, &places, &mut self.losses);
 
         let Stored {
@@ -1019,7 +1016,7 @@ impl Drive {
                 .map_err(|error| error.detail())?
                 .ok_or("the store is missing")?;
             let stored = store.load().map_err(|error| error.detail())?;
-            expected.loaded(&stored, &mut store.journal(), false)?;
+            expected.loaded(&stored, &mut store.wal(), false)?;
 
             let count = if is_first {
                 4
@@ -1049,8 +1046,8 @@ impl Drive {
             }
         }
 
-        let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
-        expected.check(&stored, &mut journal)
+        let (stored, mut wal) = self.inspect(&copy).map_err(|error| error.detail())?;
+        expected.check(&stored, &mut wal)
     }
 
     /// After damage, copies the peers and hashes from `expected`, since the store doesn't promise
@@ -1116,12 +1113,12 @@ impl Drive {
         Err(format!("the checkpoint of entry {} is missing", info.index))
     }
 
-    fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskJournal), StorageError> {
+    fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskWal), StorageError> {
         let found =
             DiskStorage::inspect(&copy.files(), Path::new(DATA), self.owner.0, self.owner.1)?;
-        let (_, stored, journal) =
+        let (_, stored, wal) =
             found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
-        Ok((stored, journal))
+        Ok((stored, wal))
     }
 }
 
@@ -1143,7 +1140,7 @@ fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     }
 }
 
-/// Flips a bit in the first of the `places` from [`DiskJournal::locate_vote`], and usually in the
+/// Flips a bit in the first of the `places` from [`DiskWal::locate_vote`], and usually in the
 /// others too, since a later summary would make up for it. Returns whether the last place, the
 /// safety marker, is intact.
 fn flip_vote(

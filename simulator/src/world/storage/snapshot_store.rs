@@ -11,11 +11,11 @@ use std::time::Duration;
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
     self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork,
-    SnapshotWanted, keep,
+    SnapshotWanted, save_snapshot,
 };
-use hovercraft_core::storage::{Journal, StorageError};
+use hovercraft_core::storage::{StorageError, Wal};
 use hovercraft_core::table::Store;
-use hovercraft_core::table::carry_out;
+use hovercraft_core::table::execute_work;
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -42,7 +42,7 @@ pub enum Step {
     /// Loading a snapshot or checkpoint into the applier.
     Install,
     /// Reading entries from the WAL.
-    ReadJournal,
+    ReadWal,
 }
 
 pub(crate) struct SnapshotStore {
@@ -76,7 +76,7 @@ impl Job {
             Self::Work(SnapshotStoreWork::Read { .. }) => Step::Read,
             Self::Work(SnapshotStoreWork::Receive(_)) => Step::Receive,
             Self::Work(SnapshotStoreWork::Seal) => Step::Seal,
-            Self::Work(SnapshotStoreWork::ReadJournal { .. }) => Step::ReadJournal,
+            Self::Work(SnapshotStoreWork::ReadWal { .. }) => Step::ReadWal,
             Self::Work(_) => return None,
         })
     }
@@ -111,7 +111,7 @@ impl SnapshotStore {
     /// Performs the current job, if any.
     pub(crate) fn end(
         &mut self,
-        journal: &mut dyn Journal,
+        wal: &mut dyn Wal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         match self.work.pop_front() {
             Some(Job::Take(wanted, frozen)) => {
@@ -120,7 +120,7 @@ impl SnapshotStore {
                     wanted.index,
                     "a snapshot is taken at its index"
                 );
-                keep(&mut *self.kept, &wanted, frozen).map(Some)
+                save_snapshot(&mut *self.kept, &wanted, frozen).map(Some)
             }
             Some(Job::Save(wanted, frozen)) => {
                 assert_eq!(
@@ -135,7 +135,7 @@ impl SnapshotStore {
                 frozen.save(store, &wanted).map(Some)
             }
             Some(Job::Work(work)) => {
-                carry_out(&mut *self.kept, (journal, self.store.as_deref()), work)
+                execute_work(&mut *self.kept, (wal, self.store.as_deref()), work)
             }
             None => Ok(None),
         }
@@ -144,7 +144,7 @@ impl SnapshotStore {
     /// Like [`end`](Self::end), but as if an in-memory store were out of space.
     pub(super) fn end_without_space(
         &mut self,
-        journal: &mut dyn Journal,
+        wal: &mut dyn Wal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         let event = match self.work.front() {
             Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full(
@@ -155,7 +155,7 @@ impl SnapshotStore {
                 self.kept.abandon()?;
                 receiving.map(SnapshotStoreEvent::NotReceived)
             }
-            _ => return self.end(journal),
+            _ => return self.end(wal),
         };
         self.work.pop_front();
         Ok(event)
@@ -183,9 +183,9 @@ impl SnapshotStore {
             Job::Work(
                 SnapshotStoreWork::Read { .. }
                 | SnapshotStoreWork::Receive(_)
-                | SnapshotStoreWork::ReadJournal { .. }
+                | SnapshotStoreWork::ReadWal { .. }
                 | SnapshotStoreWork::Scrub { .. }
-                | SnapshotStoreWork::ScrubJournal
+                | SnapshotStoreWork::ScrubWal
                 | SnapshotStoreWork::ScrubTables,
             ) => sync_time / 16,
             Job::Work(SnapshotStoreWork::Seal) => sync_time + self.seal_delay,

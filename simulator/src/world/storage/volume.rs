@@ -8,7 +8,7 @@ use hovercraft_core::file_system::Access;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
 use hovercraft_core::storage::{
-    Data, DiskSpace, Identity, Journal, MemoryJournal, Persist, StorageError, Stored, Terms,
+    Data, DiskSpace, Identity, MemoryWal, Persist, StorageError, Stored, Terms, Wal,
 };
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
@@ -174,7 +174,7 @@ impl Volume {
     pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
         self.drive
             .as_mut()?
-            .copy_with_lost_vote(self.thread.as_mut()?.journal())
+            .copy_with_lost_vote(self.thread.as_mut()?.wal())
     }
 
     /// Crashes the process soon after it next stores a term or vote, and then corrupts those WAL
@@ -222,7 +222,7 @@ impl Volume {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return false;
         };
-        let Some((path, offsets)) = thread.journal().locate(index) else {
+        let Some((path, offsets)) = thread.wal().locate(index) else {
             return false;
         };
         drive.flip(path, offsets, self.rng.random())
@@ -392,7 +392,7 @@ impl Volume {
     }
 
     /// Disarms all pending traps.
-    pub(crate) fn spare(&mut self) {
+    pub(crate) fn disarm_traps(&mut self) {
         self.trap = None;
         self.crashes_at_install = false;
         self.rots_at_vote = false;
@@ -484,7 +484,7 @@ impl Volume {
         let is_damaged = drive.was_damaged();
         let checked = drive
             .acknowledged()
-            .loaded(&stored, &mut store.journal(), is_damaged);
+            .loaded(&stored, &mut store.wal(), is_damaged);
         load_newest(&mut snapshot_store, &tables, &mut stored)
             .unwrap_or_else(|error| cannot_start(error));
         drive
@@ -542,11 +542,11 @@ impl Volume {
             // The node never sees these results.
             let is_snapshot_store_first = self.rng.random();
             if is_snapshot_store_first {
-                _ = self.snapshot_store.end(thread.journal());
+                _ = self.snapshot_store.end(thread.wal());
             }
             _ = thread.end_sync(drive.acknowledged());
             if !is_snapshot_store_first {
-                _ = self.snapshot_store.end(thread.journal());
+                _ = self.snapshot_store.end(thread.wal());
             }
 
             // Dropping the store closes it, unless the process has already ended.
@@ -574,13 +574,13 @@ impl Volume {
     }
 
     /// Without a disk, `read` sees an empty WAL.
-    pub(crate) fn with_journal<R>(
+    pub(crate) fn with_wal<R>(
         &mut self,
-        read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R,
+        read: impl FnOnce(&mut SnapshotStore, &mut dyn Wal) -> R,
     ) -> R {
         match &mut self.thread {
-            Some(thread) => read(&mut self.snapshot_store, thread.journal()),
-            None => read(&mut self.snapshot_store, &mut MemoryJournal::default()),
+            Some(thread) => read(&mut self.snapshot_store, thread.wal()),
+            None => read(&mut self.snapshot_store, &mut MemoryWal::default()),
         }
     }
 
@@ -657,7 +657,7 @@ impl Volume {
 
         let checked = if self.is_audited {
             self.counters.votes_audited += 1;
-            drive.audit_vote(thread.journal())
+            drive.audit_vote(thread.wal())
         } else {
             Ok(())
         };
@@ -680,7 +680,7 @@ impl Volume {
 
         drive.disk().run_background();
         if self.is_audited && self.rng.random_ratio(1, 16) {
-            let checked = drive.audit_damage(thread.journal());
+            let checked = drive.audit_damage(thread.wal());
             self.judge(checked);
         }
         Ok(())
@@ -707,7 +707,7 @@ impl Volume {
                     drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
 
-                let mut end = || snapshot_store.end(thread.journal());
+                let mut end = || snapshot_store.end(thread.wal());
                 if self.is_snapshot_store_full {
                     drive.while_full(end)
                 } else {
@@ -715,9 +715,9 @@ impl Volume {
                 }
             }
             _ if self.is_snapshot_store_full => {
-                snapshot_store.end_without_space(&mut MemoryJournal::default())
+                snapshot_store.end_without_space(&mut MemoryWal::default())
             }
-            _ => snapshot_store.end(&mut MemoryJournal::default()),
+            _ => snapshot_store.end(&mut MemoryWal::default()),
         }?;
 
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
@@ -740,7 +740,7 @@ impl Volume {
             && self.counters.audits % 3 == 2
             && let Some(thread) = &mut self.thread
         {
-            checked = drive.audit_damage(thread.journal());
+            checked = drive.audit_damage(thread.wal());
         }
         if checked.is_ok() && self.counters.audits % 16 == 7 {
             checked = drive

@@ -177,7 +177,7 @@ impl Bench<'_> {
         processes: &[Process],
     ) -> Result<Peer, Failure> {
         let boundaries = RefCell::new(Vec::new());
-        let cpu_time = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
+        let cpu_time = |server: &Process| process::cpu_time(server.pid()).unwrap_or_default();
         let on_boundary = |answered| {
             let cpu_times = processes.iter().map(cpu_time).collect();
             boundaries.borrow_mut().push(Boundary {

@@ -495,9 +495,9 @@ impl Run<'_> {
                 .flatten();
             let files =
                 files.filter(|file| file.path().extension().is_some_and(|it| it == "tables"));
-            let taken: u64 = files.map(|file| machine::disk_taken(&file.path())).sum();
+            let taken: u64 = files.map(|file| machine::disk_usage(&file.path())).sum();
             tables = tables.max(taken);
-            wal = wal.max(machine::disk_taken(&directory).saturating_sub(taken));
+            wal = wal.max(machine::disk_usage(&directory).saturating_sub(taken));
         }
 
         let data = self.args.records() * (KEY_LEN + VALUE_LEN) as u64;
@@ -668,7 +668,7 @@ fn mib(bytes: u64) -> f64 {
 /// Treats being stopped by [`Until`] as success.
 fn ignore_stop<T>(result: Result<T, GeneratorError>) -> Result<(), Failure> {
     match result {
-        Ok(_) | Err(GeneratorError::GivenUp) => Ok(()),
+        Ok(_) | Err(GeneratorError::Interrupted) => Ok(()),
         Err(error) => Err(trial::failure(error)),
     }
 }
@@ -718,7 +718,7 @@ impl Requests for Recorded {
 struct Until<'a>(&'a AtomicBool);
 
 impl Observer for Until<'_> {
-    fn give_up(&mut self) -> bool {
+    fn should_abort(&mut self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

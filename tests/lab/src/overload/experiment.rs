@@ -345,7 +345,7 @@ impl Experiment {
         let submitted =
             self.world
                 .client_mut(client)
-                .hand_in(Duration::ZERO, flow.class, body.into());
+                .enqueue(Duration::ZERO, flow.class, body.into());
         if !self.has_bundles() {
             self.world.client_mut(client).drive();
         }

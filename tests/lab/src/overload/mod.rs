@@ -69,7 +69,7 @@ impl Setup {
         let mut world = WorldConfig {
             clients,
             checks: false,
-            read_at_once: 64,
+            read_batch_max: 64,
             ..WorldConfig::new(seed, 3)
         };
         world.client = ClientConfig::default();

@@ -127,9 +127,9 @@ impl Setup {
         self
     }
 
-    /// Starts all nodes with the first of `programs`; see [`World::with_programs`].
+    /// Starts all nodes with the first of `programs`; see [`World::with_builds`].
     pub fn of_programs(self, programs: Vec<Program>) -> Scenario {
-        Scenario::new(World::with_programs(self.config, programs))
+        Scenario::new(World::with_builds(self.config, programs))
     }
 
     /// Starts all nodes with the [`Registers`] service.

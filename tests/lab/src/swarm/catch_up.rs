@@ -28,7 +28,7 @@ use rand::Rng;
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::budget::Meter;
 use simulator::swarm::{Options, Verdict};
 use simulator::{NetworkConfig, Party, World, WorldConfig};
@@ -99,7 +99,7 @@ struct Backlog {
 
 impl CatchUp {
     /// Generates the options, if the run includes this phase.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
+    pub(super) fn draw(draw: Sampler) -> Option<Self> {
         if !draw.chance("catch-up", SHARE) {
             return None;
         }

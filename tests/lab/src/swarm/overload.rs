@@ -23,7 +23,7 @@ use r2p2::wire::BUNDLE_MAX;
 use crate::overload::{Experiment, Flow, Measurement, Pace, SHORT, Setup};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::{Options, Verdict};
 
 /// Fraction of runs that include this phase, which costs as much as six ordinary runs.
@@ -101,7 +101,7 @@ pub struct Overload {
 
 impl Overload {
     /// Generates the options, if the run includes this phase.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
+    pub(super) fn draw(draw: Sampler) -> Option<Self> {
         if !draw.chance("overload", SHARE) {
             return None;
         }
@@ -206,7 +206,7 @@ impl Overload {
             Bottleneck::Service(time) => setup.service_time = time,
             Bottleneck::Processor(time) => {
                 setup.datagram_time = time;
-                world.read_at_once = 8;
+                world.read_batch_max = 8;
             }
             Bottleneck::Link {
                 megabits,

@@ -7,7 +7,7 @@ use rand::Rng;
 use simulator::checkers::Violation;
 use simulator::recording::{Recording, RecordingConfig};
 use simulator::streams::stream;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Case, FurtherPhases, Options, Report, Verdict};
 use simulator::{World, panics};
@@ -105,7 +105,7 @@ struct Phases {
 
 impl Phases {
     fn draw(case: &Case) -> Self {
-        let draw = Draw::new(case.seed);
+        let draw = Sampler::new(case.seed);
         let mut phases = Self {
             overload: Overload::draw(draw),
             catch_up: CatchUp::draw(draw),

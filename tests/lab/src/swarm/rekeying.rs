@@ -28,9 +28,9 @@ use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
 use simulator::swarm::operators::membership::Operator;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::UNLIMITED;
-use simulator::swarm::{Fault, FaultId, FaultKind, HEAL_BOUND, LOOK_EVERY, Options, Verdict};
+use simulator::swarm::{Fault, FaultId, FaultKind, HEAL_BOUND, Options, POLL_INTERVAL, Verdict};
 use simulator::world::{Launch, Rotation};
 use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 
@@ -62,7 +62,7 @@ pub struct Rekeying {
 
 impl Rekeying {
     /// Generates the options, if the run includes this phase.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
+    pub(super) fn draw(draw: Sampler) -> Option<Self> {
         if !draw.chance("rekeying", SHARE) {
             return None;
         }
@@ -253,7 +253,7 @@ impl Phase<'_> {
         parties.iter().all(|party| {
             self.world
                 .seals()
-                .is_some_and(|seals| seals.has_present_keys(*party))
+                .is_some_and(|seals| seals.has_current_keys(*party))
         })
     }
 
@@ -295,7 +295,7 @@ impl Phase<'_> {
         let id = self.rng.random_range(1..=NODES);
         self.world.node_mut(id).kill();
         let seals = self.world.seals_mut().expect("the world has seals");
-        seals.put_back_first_keys(Party::Node(id));
+        seals.revert_keys(Party::Node(id));
 
         // Skip the first second, in which receivers demand a proof that needs the new key anyway.
         let parties = (1..=NODES)
@@ -356,7 +356,7 @@ impl Phase<'_> {
                     self.operator.unfinished(self.world)
                 ));
             }
-            self.world.run_for(LOOK_EVERY);
+            self.world.run_for(POLL_INTERVAL);
             for client in 0..CLIENTS {
                 self.check_completions(client);
             }

@@ -30,9 +30,9 @@ use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
 use simulator::swarm::operators::membership::known_batch;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal};
-use simulator::swarm::{LOOK_EVERY, Options, Verdict};
+use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
 use simulator::world::{Launch, StoreDamage, request_address};
 use simulator::{Flight, NetworkConfig, Registers, World, WorldConfig};
 
@@ -71,7 +71,7 @@ pub struct Starts {
 
 impl Starts {
     /// Generates the options, if the run includes this phase.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
+    pub(super) fn draw(draw: Sampler) -> Option<Self> {
         let is_durable = draw.chance("durable starts", 0.4);
         let nodes = *draw.pick(
             "starting nodes",
@@ -422,12 +422,8 @@ impl Phase<'_> {
             .map(|other| (*other, self.world.host(*other).volume().copy()))
             .collect();
         for victim in copies.iter().map(|(other, _)| *other).chain([id]) {
-            let damage = [
-                StoreDamage::Journal,
-                StoreDamage::Registers,
-                StoreDamage::Files,
-            ]
-            .choose(&mut self.rng);
+            let damage = [StoreDamage::Wal, StoreDamage::Registers, StoreDamage::Files]
+                .choose(&mut self.rng);
             self.world
                 .disk_mut(victim)
                 .break_store(*damage.expect("the list is not empty"));
@@ -439,7 +435,7 @@ impl Phase<'_> {
         self.disturb(false);
         for (other, copy) in copies {
             self.world.node_mut(other).kill();
-            self.world.disk_mut(other).put_back(copy);
+            self.world.disk_mut(other).roll_back(copy);
         }
     }
 
@@ -482,7 +478,7 @@ impl Phase<'_> {
         };
         if self.world.run_until(PRECONDITION_TIMEOUT, is_witnessed) {
             self.world.node_mut(id).kill();
-            self.world.disk_mut(id).put_back(copy);
+            self.world.disk_mut(id).roll_back(copy);
             acceptances.replace(Acceptances::new(witnesses));
             self.rollback = Some(Rollback {
                 member,
@@ -520,7 +516,7 @@ impl Phase<'_> {
             } else if self.world.now() >= alive_at + LOST_AFTER {
                 self.recover();
             }
-            self.world.run_for(LOOK_EVERY);
+            self.world.run_for(POLL_INTERVAL);
         }
 
         self.rollback = None;
@@ -597,7 +593,7 @@ impl Phase<'_> {
                 };
                 self.world.node_mut(id).start_with(launch);
             }
-            self.world.run_for(LOOK_EVERY);
+            self.world.run_for(POLL_INTERVAL);
         }
     }
 

@@ -41,9 +41,9 @@ use simulator::streams::stream;
 use simulator::swarm::operators::archives::Archiving;
 use simulator::swarm::operators::backups::is_exempt;
 use simulator::swarm::operators::late_commands::LateCommands;
-use simulator::swarm::options::Draw;
+use simulator::swarm::options::Sampler;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
-use simulator::swarm::{LOOK_EVERY, Options, Verdict};
+use simulator::swarm::{Options, POLL_INTERVAL, Verdict};
 use simulator::world::{
     Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
 };
@@ -86,7 +86,7 @@ pub struct Timelines {
 
 impl Timelines {
     /// Generates the options, if the run includes this phase.
-    pub(super) fn draw(draw: Draw) -> Option<Self> {
+    pub(super) fn draw(draw: Sampler) -> Option<Self> {
         if !draw.chance("histories", SHARE) {
             return None;
         }
@@ -359,7 +359,7 @@ impl<'a> Phase<'a> {
                 }
             }
 
-            self.world.run_for(LOOK_EVERY);
+            self.world.run_for(POLL_INTERVAL);
             self.audit_results()?;
         }
         Ok(())
@@ -512,7 +512,7 @@ impl Phase<'_> {
             archiving.start(self.world);
         }
         for &id in &self.nodes {
-            self.world.host_mut(id).spare();
+            self.world.host_mut(id).disarm_faults();
             if self.world.node(id).is_none()
                 && !self.world.host(id).is_starting()
                 && self.world.host(id).stopped().is_none()
@@ -891,7 +891,7 @@ impl Phase<'_> {
             if crashes
                 && result.is_none()
                 && !has_begun(phase.world)
-                && phase.world.run_until(LOOK_EVERY / 8, has_begun)
+                && phase.world.run_until(POLL_INTERVAL / 8, has_begun)
             {
                 crashes = false;
                 let delay = Duration::from_micros(phase.rng.random_range(0..300));

@@ -113,7 +113,7 @@ fn assert_clean(simulation: impl Into<Simulation>) {
     };
     let seeds = (0..)
         .map(|number| seed_of(1, number))
-        .filter(|seed| is_wanted(Options::draw(*seed)));
+        .filter(|seed| is_wanted(Options::generate(*seed)));
 
     for seed in sample(seeds.take(RUNS), 1) {
         let report = simulation.run(&Case::of(seed));

@@ -101,7 +101,7 @@ pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 
 pub(crate) fn read_pairs_at_once(config: &mut WorldConfig) {
     config.network.latency = jitter(0);
     config.network.processing = Duration::from_micros(1);
-    config.read_at_once = 64;
+    config.read_batch_max = 64;
 }
 
 /// Submits `request` along with a write to an unused register, and returns the ticket for

@@ -125,7 +125,7 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
         };
         let ticket = s
             .client_mut(LOADER)
-            .hand_in(waited, Class::Write, Add(register, 1).encode());
+            .enqueue(waited, Class::Write, Add(register, 1).encode());
         writes.insert(
             ticket.expect("the client has no other operations"),
             register,

@@ -46,9 +46,9 @@ fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
 pub(super) fn reused_ids(site: &mut Site) {
     let mut config = site.config(&[3, 3, 5]);
     let remembered = site.pick(&[4, 6, 8]);
-    config.node.limits.plain.newer_max = remembered;
+    config.node.limits.sessionless.newer_max = remembered;
     config.node.timing.tick = 4 * TICK;
-    config.node.limits.plain.age_max = 100 * SECOND;
+    config.node.limits.sessionless.age_max = 100 * SECOND;
     let s = &mut site.start(config);
 
     let ports = s.pick(&[1, 4, 4]);

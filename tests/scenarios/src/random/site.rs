@@ -93,7 +93,7 @@ impl Site {
         config.network.latency =
             Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
         config.network.processing = US;
-        config.read_at_once = 64;
+        config.read_batch_max = 64;
         config
     }
 

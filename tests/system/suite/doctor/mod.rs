@@ -77,8 +77,8 @@ fn a_nearly_full_disk() {
         vec![0; available as usize - (20 << 20)],
     )
     .unwrap();
-    cluster.expect_finding("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
-    cluster.expect_finding("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
+    cluster.expect_finding("DiskNearlyFull", "n3", &["OutOfDiskSpace"]);
+    cluster.expect_finding("OutOfDiskSpace", "n3", &["DiskNearlyFull"]);
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
     files
 }
 
-pub(crate) fn processor() -> Option<String> {
+pub(crate) fn cpu_model() -> Option<String> {
     let text = fs::read_to_string("/proc/cpuinfo").ok()?;
     text.lines().find_map(|line| {
         let (_, model) = line.strip_prefix("model name")?.split_once(": ")?;

@@ -30,7 +30,7 @@ pub(crate) fn die_with(parent: u32) -> io::Result<()> {
     }
 }
 
-pub(crate) fn this_program() -> Command {
+pub(crate) fn current_exe_command() -> Command {
     Command::new("/proc/self/exe")
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn descendants() -> Vec<u32> {
     found.split_off(1)
 }
 
-pub(crate) fn processor_time(pid: u32) -> io::Result<Duration> {
+pub(crate) fn cpu_time(pid: u32) -> io::Result<Duration> {
     // The first field of `schedstat` is CPU time. Threads may exit while we iterate.
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let nanos = threads
@@ -100,23 +100,23 @@ pub(crate) fn status_bytes(pid: u32, name: &str) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::thread::own_time;
+    use crate::thread::own_cpu_time;
 
     #[test]
     fn processor_time_grows_with_work() {
-        let all = || processor_time(std::process::id()).expect("Linux provides it");
-        let before = own_time();
+        let all = || cpu_time(std::process::id()).expect("Linux provides it");
+        let before = own_cpu_time();
         let all_before = all();
         // The kernel only updates a process's CPU time occasionally, and exited threads drop out of
         // the sum, so spin for up to 2 s.
         let grown = || all() >= all_before + Duration::from_millis(5);
         while !grown() {
             assert!(
-                own_time() < before + Duration::from_secs(2),
+                own_cpu_time() < before + Duration::from_secs(2),
                 "{:?} after {all_before:?}",
                 all()
             );
         }
-        assert!(processor_time(u32::MAX).is_err());
+        assert!(cpu_time(u32::MAX).is_err());
     }
 }

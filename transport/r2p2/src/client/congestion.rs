@@ -658,7 +658,7 @@ impl Congestion {
         }
 
         let path = &mut self.paths[index];
-        if !path.delay.has_waited() {
+        if !path.delay.is_queueing() {
             path.is_measured = true;
             self.waited = None;
         } else if path.is_measured && !ahead.has_requests {
@@ -691,7 +691,7 @@ impl Congestion {
         let base = self.paths.iter().filter_map(|path| path.delay.base()).min();
         self.paths.push(Path {
             node,
-            delay: PathDelay::like(base),
+            delay: PathDelay::with_base(base),
             is_measured: false,
         });
         self.paths.len() - 1

@@ -91,13 +91,13 @@ impl Held {
             // Older short operations use up turns too. Otherwise a long one would become the oldest
             // just before being shed, and still have to wait for its turn.
             Some((short, _))
-                if short < long || self.turns.is_short_next(Length::packets(len, config)) =>
+                if short < long || self.turns.may_overtake(Length::packets(len, config)) =>
             {
-                self.turns.short_passed();
+                self.turns.on_overtaken();
                 Some(short)
             }
             _ => {
-                self.turns.long_taken();
+                self.turns.on_large_sent();
                 Some(long)
             }
         }

@@ -761,7 +761,7 @@ impl Client {
             .and_then(|client| self.sessions.table.get(client));
         match session {
             Some(session) if !session.is_idle(now, &self.cx.config) => {
-                session.has_room(self.cx.config.seq_window)
+                session.has_space(self.cx.config.seq_window)
             }
             _ => {
                 self.obtain_session(now);

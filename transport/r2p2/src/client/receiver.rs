@@ -119,7 +119,7 @@ impl Receiver {
                 let response = response(&extensions, body.len());
                 self.handle_reply(id, &response, body, held, sender, sessions, cx);
             }
-            Ok(Progress::Copy) if sender.downloads().began(id).is_some() => {}
+            Ok(Progress::Duplicate) if sender.downloads().began(id).is_some() => {}
             Ok(_) => sender.handle_part(id, datagram),
             Err(reject) => cx.counters.rejected.count(&reject),
         }

@@ -40,7 +40,7 @@ struct Trend {
 impl PathDelay {
     /// Starts from the `base` of a similar path, so that a first sample inflated by queueing isn't
     /// mistaken for the base.
-    pub fn like(base: Option<Duration>) -> Self {
+    pub fn with_base(base: Option<Duration>) -> Self {
         Self {
             base,
             ..Self::default()
@@ -78,7 +78,7 @@ impl PathDelay {
 
     /// Returns whether the latest sample's queueing delay exceeded the target, even if only due to
     /// a burst.
-    pub const fn has_waited(&self) -> bool {
+    pub const fn is_queueing(&self) -> bool {
         self.queue.since().is_some()
     }
 

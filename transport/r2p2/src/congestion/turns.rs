@@ -10,17 +10,17 @@ pub struct Turns {
 impl Turns {
     /// Returns whether a single-packet message may overtake the next message of `packets` packets.
     #[inline]
-    pub fn is_short_next(&self, packets: usize) -> bool {
+    pub fn may_overtake(&self, packets: usize) -> bool {
         self.passed < packets
     }
 
     /// Records that a single-packet message overtook a multi-packet one.
-    pub const fn short_passed(&mut self) {
+    pub const fn on_overtaken(&mut self) {
         self.passed += 1;
     }
 
     /// Records that a multi-packet message was sent.
-    pub const fn long_taken(&mut self) {
+    pub const fn on_large_sent(&mut self) {
         self.passed = 0;
     }
 }

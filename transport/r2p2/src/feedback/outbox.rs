@@ -58,7 +58,7 @@ impl Outbox {
     }
 
     /// Returns whether any reports are waiting for [`flush`](Self::flush).
-    pub const fn is_fresh(&self) -> bool {
+    pub const fn has_unsent(&self) -> bool {
         self.unsent > 0
     }
 
@@ -102,7 +102,7 @@ impl Outbox {
     }
 
     /// Returns the number of reports dropped because more than [`FRESH_MAX`] were waiting.
-    pub const fn untold(&self) -> u64 {
+    pub const fn dropped(&self) -> u64 {
         self.dropped
     }
 }

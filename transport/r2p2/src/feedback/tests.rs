@@ -77,7 +77,7 @@ fn items_past_the_packet_and_queue_limits() {
     for number in 0..total {
         outbox.answered(item(number));
     }
-    assert_eq!(outbox.untold(), 1);
+    assert_eq!(outbox.dropped(), 1);
 
     let packets = flush(&mut outbox);
     assert!(packets.iter().all(|packet| packet.len() <= 1472));

@@ -67,7 +67,7 @@ pub(crate) enum Progress {
     /// This was packet 0, and others are still missing.
     Started,
     Partial,
-    Copy,
+    Duplicate,
 }
 
 impl Reassembler {
@@ -120,7 +120,7 @@ impl Reassembler {
 
         match self.assemble(now, from, header, payload)? {
             Progress::Complete(message, _) => Ok(Some(message)),
-            Progress::Started | Progress::Partial | Progress::Copy => Ok(None),
+            Progress::Started | Progress::Partial | Progress::Duplicate => Ok(None),
         }
     }
 
@@ -212,10 +212,10 @@ impl Reassembler {
 
         invariant!(
             self.shares
-                .are(slots.values().map(|slot| (slot.key.client_key, 1))),
+                .matches(slots.values().map(|slot| (slot.key.client_key, 1))),
             "slots are miscounted"
         );
-        let is_summed = self.bytes.are(
+        let is_summed = self.bytes.matches(
             slots
                 .values()
                 .map(|slot| (slot.key.client_key, slot.charge())),
@@ -288,13 +288,13 @@ impl Reassembler {
     /// Validates a single-packet message and copies its body.
     #[inline]
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
-        self.check_whole(header, body)?;
+        self.check_single_packet(header, body)?;
         Ok(short::copy(body))
     }
 
     /// Checks the length and digest of a single-packet message, without copying it.
     #[inline]
-    pub fn check_whole(&self, header: &Header, body: &[u8]) -> Result<(), Reject> {
+    pub fn check_single_packet(&self, header: &Header, body: &[u8]) -> Result<(), Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
             return Err(Reject::MessageTooLong {
                 len: body.len(),
@@ -358,7 +358,7 @@ impl Reassembler {
 
         let serial = self.next_serial;
         self.next_serial += 1;
-        self.make_room(serial, 0, SLOT_COST);
+        self.make_space(serial, 0, SLOT_COST);
 
         let slot = Slot::new(key, now);
         self.bytes.add(key.client_key, slot.charge());
@@ -384,7 +384,7 @@ impl Reassembler {
         slot.advance_first_unacked(fragment.header);
         if slot.has(fragment) {
             self.counters.copies += 1;
-            return Ok(Progress::Copy);
+            return Ok(Progress::Duplicate);
         }
 
         let len = slot.update_layout(fragment);
@@ -407,7 +407,7 @@ impl Reassembler {
             return Err(reject);
         }
 
-        self.make_room(serial, before, needed);
+        self.make_space(serial, before, needed);
         let Some(slot) = self.slots.get_mut(&serial) else {
             return Ok(Progress::Partial);
         };
@@ -454,7 +454,7 @@ impl Reassembler {
     }
 
     /// Evicts other slots until this one can grow from `before` to `needed` bytes.
-    fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
+    fn make_space(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes.total() - before + needed > self.limits.bytes_max {
             let Some(oldest) = self.eviction_candidate(serial, &self.bytes) else {
                 verify!(

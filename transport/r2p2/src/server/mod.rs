@@ -19,7 +19,7 @@ use crate::reassembly::{Progress, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Policy};
 use crate::{Address, DigestKey, Instant};
 
-use crate::wire::{inquired_packets, write_ack_for, write_lacking};
+use crate::wire::{inquired_packets, write_ack_for, write_missing};
 pub use crate::wire::{write_ack, write_drop, write_feedback};
 pub use config::ServerConfig;
 pub use counters::ServerCounters;
@@ -318,10 +318,10 @@ impl Server {
                 header.extensions = message.extensions;
                 Some(self.deliver(via, from, began, header, message.body))
             }
-            Ok(Progress::Started | Progress::Copy) if header.wants_ack() => {
+            Ok(Progress::Started | Progress::Duplicate) if header.wants_ack() => {
                 self.handshake(via, from, header)
             }
-            Ok(Progress::Started | Progress::Copy | Progress::Partial) => {
+            Ok(Progress::Started | Progress::Duplicate | Progress::Partial) => {
                 if header.last
                     && let Some(session) = header.extensions.session
                     && session.client != 0
@@ -436,7 +436,7 @@ impl Server {
 
         self.counters.acks_sent += 1;
         self.transmits
-            .push_back((from, write_lacking(header, missing)));
+            .push_back((from, write_missing(header, missing)));
     }
 
     fn handshake<'a>(

@@ -176,7 +176,7 @@ impl Responses {
             .iter()
             .map(|(id, kept)| (id.key, kept.body.len() + RESPONSE_COST));
         invariant!(
-            self.bytes.are(costs),
+            self.bytes.matches(costs),
             "the retained responses don't add up to {} bytes",
             self.held_bytes()
         );

@@ -88,7 +88,7 @@ impl ClientKey {
     }
 
     /// Returns whether `number` is the [owner](Self::OWNER)'s key, in any epoch.
-    pub const fn is_of_owner(number: u32) -> bool {
+    pub const fn is_owner(number: u32) -> bool {
         Self::number(0, number) == Self::OWNER
     }
 

@@ -51,7 +51,7 @@ pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
 }
 
 /// Builds an ACK that lists as many of the `missing` packets as fit. They must be ascending.
-pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
+pub(crate) fn write_missing(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
     let mut missing = missing.peekable();
     let pulls = std::iter::from_fn(|| {
         let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
@@ -72,7 +72,7 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
 
 /// A decoded ACK that lists missing packets.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Lacking {
+pub(crate) struct MissingPackets {
     /// When the inquiry was sent, or `None` if the request's last packet triggered the ACK.
     pub(crate) inquired: Option<Instant>,
     pub(crate) missing: BTreeSet<u16>,
@@ -80,7 +80,7 @@ pub(crate) struct Lacking {
     pub(crate) end: usize,
 }
 
-impl Lacking {
+impl MissingPackets {
     /// Returns `None` if the ACK lists no packets.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
@@ -138,12 +138,12 @@ mod tests {
         let (header, body) = parsed(&inquiry);
         assert_eq!(inquired_packets(&header, body), Some(5000));
         for (named, end) in [(0..100, usize::MAX), (0..5000, 2048)] {
-            let ack = write_lacking(&header, named.clone());
+            let ack = write_missing(&header, named.clone());
             let (header, body) = parsed(&ack);
             let missing = named.take(end).collect();
             assert_eq!(
-                Lacking::parse(&header, body),
-                Some(Lacking {
+                MissingPackets::parse(&header, body),
+                Some(MissingPackets {
                     inquired: Some(now),
                     missing,
                     end

@@ -95,7 +95,7 @@ impl Sack {
     }
 
     /// Returns whether event `number` lies in a gap.
-    pub fn lacks(&self, number: u64) -> bool {
+    pub fn is_missing(&self, number: u64) -> bool {
         self.gaps
             .get(self.gaps.partition_point(|gap| gap.end <= number))
             .is_some_and(|gap| gap.start <= number)
@@ -140,7 +140,7 @@ mod tests {
         };
         assert_eq!(Sack::parse(&sack.emit(usize::MAX)).as_ref(), Some(&sack));
         assert_eq!(
-            [7, 8, 9, 69_999, 70_000].map(|number| sack.lacks(number)),
+            [7, 8, 9, 69_999, 70_000].map(|number| sack.is_missing(number)),
             [false, true, false, true, false]
         );
         assert_eq!(

@@ -8,9 +8,9 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::Operator;
 use hovercraft_core::NodeId;
 
+use crate::cluster_files::find_config;
 use crate::command::{load_config, within};
 use crate::output::{Failure, say, tell};
-use crate::place::find_config;
 
 /// Options for the subcommands that connect to a cluster.
 #[derive(clap::Args, Debug)]

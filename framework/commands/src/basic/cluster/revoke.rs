@@ -38,7 +38,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if let Some(cluster_keys) = &cluster_keys
         && let Some(name) = &args.name
     {
-        keys.extend(cluster_keys.numbers_of(name));
+        keys.extend(cluster_keys.key_ids_of(name));
     }
     keys.extend(args.number);
     if keys.is_empty() {

@@ -20,9 +20,9 @@ use self::report::{Replies, Report};
 use crate::args::{FanOutArg, ModeArg};
 use crate::catalog::catalog;
 use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
+use crate::cluster_files::ClusterFiles;
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, counted, grouped, say, tell};
-use crate::place::ClusterFiles;
 use crate::processes::{Event, Events, NodeCommand};
 use crate::reports::counter;
 use crate::requests::missing_requests;
@@ -436,7 +436,7 @@ impl<'a> Run<'a> {
         let killed = clock.now();
         node.kill();
         let dead = clock.now();
-        self.clients.note_fault(dead);
+        self.clients.set_fault_time(dead);
         progress.tell(format_args!(
             "killed the leader n{victim} with kill -9 (pid {})",
             node.pid()

@@ -88,7 +88,7 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
         );
     }
 
-    if machine::has_processor_quota() {
+    if machine::has_cpu_quota() {
         let finding = Advice.of(
             CHECK,
             "a CPU quota can pause a node for long enough to cause an election",

@@ -16,10 +16,10 @@ use hovercraft_core::node::StatusReport;
 use serde_json::json;
 
 use crate::catalog::{Catalog, catalog};
+use crate::cluster_files::find_config;
 use crate::health::Severity::{self, Advice, Critical, Warning};
 use crate::health::{Finding, Interval, Observer, diagnose, other_group};
 use crate::output::{Failure, counted, say, terminal_width, wrapped};
-use crate::place::find_config;
 
 /// Check this machine and the running cluster, and suggest fixes.
 ///

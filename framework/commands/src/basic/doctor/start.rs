@@ -37,7 +37,7 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
         (app.configure)(&mut config);
     }
 
-    let (mut state, errors) = node::rehearse(&config, node);
+    let (mut state, errors) = node::dry_run(&config, node);
     let mut findings: Vec<Finding> = errors
         .iter()
         .map(|error| error_finding(node, error))

@@ -87,8 +87,8 @@ fn add_state(member: &mut Value, report: Option<&StatusReport>) {
     member["commit"] = report.commit.into();
     member["applied"] = report.applied.into();
     member["durability"] = report.durability.clone().into();
-    member["program_version"] = report.program_version.into();
-    member["version_in_force"] = report.version_in_force.into();
+    member["build_version"] = report.build_version.into();
+    member["active_version"] = report.active_version.into();
     member["halted"] = report.halted.into();
     member["diverged_at"] = report.diverged_at.into();
     member["repair_held"] = report.is_repair_held.into();
@@ -144,15 +144,15 @@ fn node_to_json(node: &NodeReply) -> Value {
         "serving": report.is_serving,
         "overloaded": report.is_overloaded,
         "waits": waits,
-        "missing_room_bytes": report.missing_room.as_ref().map(|missing| missing.bytes),
+        "disk_shortfall_bytes": report.missing_space.as_ref().map(|missing| missing.bytes),
         "quota": report.quota.map(quota_to_json),
         "incarnation": report.incarnation,
         "group": report.group,
         "cluster": format!("{:016x}", report.cluster),
         "mode": report.mode,
         "service": report.service,
-        "program_version": report.program_version,
-        "version_in_force": report.version_in_force,
+        "build_version": report.build_version,
+        "active_version": report.active_version,
         "upgrade_held": report.is_upgrade_held,
         "upgrade_waits": report.upgrade_waits,
         "durability": report.durability,

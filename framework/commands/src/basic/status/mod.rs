@@ -15,10 +15,10 @@ use hovercraft_control::admin;
 
 use self::survey::{RoleReply, Survey};
 use self::text::Detail;
+use crate::cluster_files::find_config;
 use crate::command::{load_config, within};
 use crate::health;
 use crate::output::{Failure, say, tell};
-use crate::place::find_config;
 
 /// Show a cluster's members, its leader, and the state of every node.
 ///

@@ -51,7 +51,7 @@ pub(super) enum Standing {
     Awaited,
     Removed,
     /// Hasn't joined yet, or is a different incarnation from the member.
-    NoMember,
+    NotMember,
     /// Belongs to another group or cluster.
     Foreign,
     /// No membership is known, or the nodes are unreplicated.
@@ -207,11 +207,13 @@ impl Survey {
 
         let membership = &members.membership;
         match (membership.of_node(node.id), &node.status) {
-            (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => Standing::NoMember,
+            (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => {
+                Standing::NotMember
+            }
             (Some((id, member)), _) => Standing::Member(id, member.role),
             (None, _) if membership.awaited.contains(&node.id) => Standing::Awaited,
             (None, _) if membership.removed.contains_key(&node.id) => Standing::Removed,
-            (None, _) => Standing::NoMember,
+            (None, _) => Standing::NotMember,
         }
     }
 
@@ -449,8 +451,8 @@ pub(super) mod tests {
             [
                 member,
                 Standing::Foreign,
-                Standing::NoMember,
-                Standing::NoMember
+                Standing::NotMember,
+                Standing::NotMember
             ]
         );
     }

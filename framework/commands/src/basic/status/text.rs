@@ -116,7 +116,7 @@ fn table(survey: &Survey) -> Table {
             let indexes = [report.first, report.last, report.commit, report.applied];
             row.extend(indexes.map(|index| index.to_string()));
             row.push(format!("{replies} ({}%)", replies * 100 / total.max(1)));
-            row.push(format!("v{}", report.program_version));
+            row.push(format!("v{}", report.build_version));
         } else {
             row.push("unreachable".to_owned());
             row.extend(["-"; 7].map(str::to_owned));
@@ -134,7 +134,7 @@ fn describe_standing(standing: Standing) -> String {
         Standing::Member(id, role) => format!("{} ({})", role.name(), members::name(id)),
         Standing::Awaited => "awaited".to_owned(),
         Standing::Removed => "removed".to_owned(),
-        Standing::NoMember => "no".to_owned(),
+        Standing::NotMember => "no".to_owned(),
         Standing::Foreign => "other cluster".to_owned(),
         Standing::Unknown => "-".to_owned(),
     }

@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use crate::any_app::FrontEnd;
+use crate::cluster_files::ClusterFiles;
 use crate::local;
 use crate::output::Failure;
-use crate::place::ClusterFiles;
 use crate::processes::{self, Event, Events, Process, Role};
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(5);

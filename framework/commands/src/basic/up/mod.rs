@@ -12,11 +12,11 @@ use serde_json::json;
 use self::front_end::LocalFrontEnd;
 use crate::any_app::AnyApp;
 use crate::args::{DurabilityArg, FanOutArg, ModeArg, ServiceArgs};
+use crate::cluster_files::{self, ClusterFiles};
 use crate::local::{self, LocalCluster, PortBlock};
 use crate::logging;
-use crate::naming::program_name;
+use crate::naming::binary_name;
 use crate::output::{Failure, LAST_LINES_TIMEOUT, say, tell};
-use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
 /// Run a cluster on this machine until Ctrl-C.
@@ -112,7 +112,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         tell(format_args!("note: {warning}"));
     }
 
-    let directory = args.dir.clone().unwrap_or_else(place::default_directory);
+    let directory = args
+        .dir
+        .clone()
+        .unwrap_or_else(cluster_files::default_directory);
     let files = ClusterFiles::take(&directory)?;
     let node = match &args.exec {
         Some(other) => other.clone(),
@@ -290,7 +293,7 @@ fn ready_line(
     };
     let try_this = own.map_or_else(|| "status".to_owned(), AnyApp::suggest);
     let try_this = front_end.map_or_else(
-        || format!("{} {try_this}{option}", program_name()),
+        || format!("{} {try_this}{option}", binary_name()),
         LocalFrontEnd::client,
     );
     if let Some(LocalFrontEnd {

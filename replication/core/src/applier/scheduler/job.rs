@@ -204,7 +204,7 @@ impl Job {
 
         if !self.has_panicked() {
             for number in self.task.partitions.iter() {
-                service.follow_timers(number, &mut self.effects.timers);
+                service.update_wakeup(number, &mut self.effects.timers);
             }
         }
         true

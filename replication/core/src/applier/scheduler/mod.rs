@@ -291,7 +291,8 @@ impl Scheduler {
                     .take(bundle.part.position.into())
                     .for_each(drop);
                 bundle.count_for(self.me) == 0
-                    || catch(|| service.are_shorter(body, items, self.cost_min)).unwrap_or(false)
+                    || catch(|| service.all_cheaper_than(body, items, self.cost_min))
+                        .unwrap_or(false)
             }
             _ => Request::of(work, self.me)
                 .is_none_or(|request| cost(service, request.body) < self.cost_min),

@@ -219,7 +219,7 @@ fn a_timer_that_fires_with_the_first_entry_of_a_timeline_gets_its_first_token() 
     node.write(1, "timer 3 5").unwrap();
 
     let timeline = Timeline::default().next(2, Instant::ZERO, UnixTime::from_nanos(700_000));
-    let cluster = ClusterId::UNKNOWN.drawn(1);
+    let cluster = ClusterId::UNKNOWN.complete_with(1);
     let body = Settings {
         cluster,
         timeline,
@@ -400,7 +400,7 @@ impl StateMachine for IdTaker {
 fn ids_in_cluster(cluster: u64, start_s: u64) -> Vec<u128> {
     let date = UnixTime::EPOCH + Duration::from_secs(start_s);
     let mut config = config(1);
-    config.settings.cluster = ClusterId::UNKNOWN.drawn(cluster);
+    config.settings.cluster = ClusterId::UNKNOWN.complete_with(cluster);
     config.settings.timeline = Timeline::default().next(1, Instant::ZERO, date);
 
     let mut node = Node {

@@ -107,7 +107,7 @@ impl Group {
     fn change_to<S: Service>(&mut self) {
         let service = Arc::clone(<Typed<S> as StateMachine>::versions(NAME).unwrap().own());
         let settings = Settings {
-            cluster: ClusterId::UNKNOWN.drawn(1),
+            cluster: ClusterId::UNKNOWN.complete_with(1),
             service,
             ..self.config.settings.clone()
         }

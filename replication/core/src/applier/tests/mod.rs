@@ -231,7 +231,7 @@ impl Group {
 
     /// Applies the first settings of a cluster.
     fn found(&mut self) {
-        let cluster = ClusterId::UNKNOWN.drawn(1);
+        let cluster = ClusterId::UNKNOWN.complete_with(1);
         let settings = Settings {
             cluster,
             ..self.config.settings.with_service_version(1)

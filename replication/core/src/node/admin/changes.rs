@@ -218,7 +218,7 @@ impl Changes<'_> {
                          space there, or choose another node",
                 self.config.me.node()
             );
-            return Err(CommandError::refused(RefusalReason::NoRoom, why));
+            return Err(CommandError::refused(RefusalReason::NoSpace, why));
         }
         if self.execution.halted().is_some() {
             let why = "the service has panicked on this node, so it cannot take a snapshot; find \
@@ -341,7 +341,7 @@ impl Changes<'_> {
             return Err(ChangeError::Elsewhere(id, address).into());
         }
         if may_be_running {
-            return Err(ChangeError::StillRuns(id, address).into());
+            return Err(ChangeError::StillRunning(id, address).into());
         }
         Ok(())
     }
@@ -430,7 +430,7 @@ impl Changes<'_> {
             return None;
         }
 
-        if let Some(next) = membership.settled() {
+        if let Some(next) = membership.leave_joint() {
             // The `raft` crate panics if the leader isn't a member of its group.
             let is_leaving = next.get(self.config.me).is_none();
             return if guard!("leader-settles-own-removal", is_leaving) {
@@ -500,7 +500,7 @@ impl Changes<'_> {
             return Err(CommandError::NotNow);
         }
         if guard!("two-changes-at-once", is_under_way) {
-            return Err(ChangeError::UnderWay.into());
+            return Err(ChangeError::InProgress.into());
         }
 
         Ok(())
@@ -530,10 +530,10 @@ impl Changes<'_> {
         next.cluster = match self.peers.cluster() {
             known if known.is_complete() => known,
             _ if current.cluster.is_complete() => current.cluster,
-            origin => origin.drawn(self.config.cluster_seed),
+            origin => origin.complete_with(self.config.cluster_seed),
         };
 
-        let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
+        let (time, date) = time.initial_time(self.now, leader, self.raft())?;
         // A backup may come from a cluster with different disks.
         next.quota.derived = None;
         // The operator may have raised the lease wait after the backup was taken.
@@ -698,7 +698,7 @@ impl Changes<'_> {
         };
         self.check_safe_to_skip(index)?;
 
-        let is_in_wal = log.is_only_in_journal(index);
+        let is_in_wal = log.is_only_in_wal(index);
         let is_halted_there =
             self.execution.halted() == Some(index) && (record.is_some() || is_in_wal);
         if !is_halted_there && record.is_none() && is_in_wal {
@@ -852,7 +852,7 @@ fn refusal_reason(error: &CommandError) -> RefusalReason {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
         CommandError::NotNow
         | CommandError::Reading
-        | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
+        | CommandError::Change(ChangeError::InProgress) => RefusalReason::Busy,
         CommandError::NotLost { .. }
         | CommandError::CannotSkip { .. }
         | CommandError::CannotRelease(_)
@@ -869,7 +869,7 @@ fn refusal_reason(error: &CommandError) -> RefusalReason {
             ChangeError::AlreadyMember(_)
             | ChangeError::AddressTaken(_)
             | ChangeError::Elsewhere(..)
-            | ChangeError::StillRuns(..)
+            | ChangeError::StillRunning(..)
             | ChangeError::Outdated(_),
         ) => RefusalReason::Conflict,
         CommandError::Change(ChangeError::LastVoter(_)) => RefusalReason::LastVoter,
@@ -946,7 +946,7 @@ mod tests {
         parts.extend(vec![entry]);
         assert_eq!(
             changes(&parts, Some(&leader), START).may_change(),
-            Err(ChangeError::UnderWay.into())
+            Err(ChangeError::InProgress.into())
         );
     }
 
@@ -995,11 +995,11 @@ mod tests {
             (admit(3, 3, 0, true), ChangeError::Outdated(NodeId(3))),
             (
                 admit(2, 9, 1, true),
-                ChangeError::StillRuns(member(2), addresses(2).peers),
+                ChangeError::StillRunning(member(2), addresses(2).peers),
             ),
             (
                 admit(1, 9, 1, true),
-                ChangeError::StillRuns(member(1), addresses(1).peers),
+                ChangeError::StillRunning(member(1), addresses(1).peers),
             ),
             (admit(4, 4, 0, false), ChangeError::NotListed(NodeId(4))),
         ] {

@@ -97,7 +97,7 @@ impl EntrySource<'_> {
     fn piece(&self, query: Entries, last: LogIndex) -> Bytes {
         let log = self.raft.log();
         // WAL reads for this node and its followers take priority.
-        let is_wal_free = !log.has_wishes();
+        let is_wal_free = !log.has_pending_reads();
         let records = (query.first..=last).map_while(|index| {
             if is_wal_free {
                 log.read(index)

@@ -11,7 +11,7 @@ use crate::consensus::{Consensus, Role};
 use crate::id::{LogIndex, MemberId};
 use crate::node::output::Outbox;
 use crate::node::output::status::{
-    LAG_MAX, MissingRoom, NotReady, QuotaStatus, STALL_MAX, StatusReport,
+    DiskShortage, LAG_MAX, NotReady, QuotaStatus, STALL_MAX, StatusReport,
 };
 use crate::node::peers::Peers;
 use crate::node::recovery::repair::Repair;
@@ -38,7 +38,7 @@ pub(crate) struct Report<'a> {
     pub(crate) out: &'a Outbox,
     /// Index of the latest snapshot, or 0 if there is none.
     pub(crate) snapshot: LogIndex,
-    pub(crate) missing_room: Option<MissingRoom>,
+    pub(crate) missing_space: Option<DiskShortage>,
     pub(crate) repair: Option<&'a Repair>,
 }
 
@@ -83,15 +83,15 @@ impl Report<'_> {
             is_serving: self.is_serving(now),
             stalled_us: self.load.stalled_for(now).as_micros() as u64,
             damage: self.repair.map(Repair::damage),
-            program_version: own.version(),
-            program_fingerprint: own.fingerprint(),
-            version_in_force: if is_alone {
+            build_version: own.version(),
+            build_fingerprint: own.fingerprint(),
+            active_version: if is_alone {
                 own.version()
             } else {
                 settings.service_version()
             },
-            program_format: own.format().number().into(),
-            format_in_force: active.format().number().into(),
+            build_format: own.format().number().into(),
+            active_format: active.format().number().into(),
             version_since: settings.version_since,
             is_upgrade_held: settings.is_upgrade_held,
             needs_previous_version: restarts_from < settings.version_since,
@@ -115,7 +115,7 @@ impl Report<'_> {
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
             diverged_at: divergence.diverged_at(),
-            missing_room: self.missing_room.clone(),
+            missing_space: self.missing_space.clone(),
             is_repair_held: divergence.is_repair_held(),
             is_compared: divergence.is_compared(),
             disputed_at: divergence.disputed_at(),
@@ -217,7 +217,7 @@ impl Report<'_> {
         } else {
             None
         };
-        ServiceReport { in_force }
+        ServiceReport { active: in_force }
     }
 
     /// Returns when the node's readiness lapses, or `None` if it isn't ready.

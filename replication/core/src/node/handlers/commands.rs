@@ -166,7 +166,7 @@ pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
 
     parts.out.counters_mut().archive_bytes_sent += report.piece.len() as u64;
     // A cache miss needs a WAL read.
-    parts.has_work |= parts.raft().log().has_wishes();
+    parts.has_work |= parts.raft().log().has_pending_reads();
     report.emit()
 }
 

@@ -100,10 +100,10 @@ pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, messag
     parts.has_work = true;
     parts
         .election
-        .note_packet(parts.now, from, &mut parts.replica);
+        .record_packet(parts.now, from, &mut parts.replica);
     parts
         .follower
-        .take_notice(message.commit, &mut parts.replica);
+        .apply_notice(message.commit, &mut parts.replica);
 
     if let Some(round) = message.round {
         parts.reads.handle_round(round);
@@ -143,7 +143,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
     }
     parts
         .election
-        .note_packet(parts.now, from, &mut parts.replica);
+        .record_packet(parts.now, from, &mut parts.replica);
 }
 
 /// Completes reads whose replies were sent at time `at`.

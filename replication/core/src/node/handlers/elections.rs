@@ -11,9 +11,9 @@ use crate::node::roles::election::{Rivalry, SuspicionReason};
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
-        leader.replicator_mut().note_exit(member);
+        leader.replicator_mut().record_exit(member);
         leader.inherit_from(member, raft.log(), parts.out.cluster());
-        parts.time.note_failure(raft.log().last());
+        parts.time.on_node_failure(raft.log().last());
     } else if raft.leader() == Some(member) {
         suspect_leader(parts, SuspicionReason::ConnectionEnded);
     }
@@ -36,7 +36,7 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
         .rivalry(parts.now, from, term, vote, parts.raft());
     match rivalry {
         Rivalry::Answer => {}
-        Rivalry::GiveWay => parts.step(Consensus::give_way),
+        Rivalry::Yield => parts.step(Consensus::abandon_pre_vote),
         Rivalry::Withhold => {
             parts.out.counters_mut().votes_withheld += 1;
             return;
@@ -46,12 +46,14 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
     parts.step(|raft| raft.step_vote(from, term, vote));
     parts
         .election
-        .note_vote(parts.now, from, term, vote, parts.replica.raft());
+        .on_vote_request(parts.now, from, term, vote, parts.replica.raft());
 }
 
 /// Campaigns if it is this node's turn, and retransmits vote requests.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
-    if parts.election.take_turn(parts.now, parts.replica.raft())
+    if parts
+        .election
+        .poll_campaign(parts.now, parts.replica.raft())
         && parts.peers.may_campaign(parts.now)
     {
         parts.step(Consensus::campaign);

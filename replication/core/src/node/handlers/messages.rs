@@ -41,7 +41,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
     if is_current_term && proves_liveness {
         parts
             .election
-            .note_packet(parts.now, from, &mut parts.replica);
+            .record_packet(parts.now, from, &mut parts.replica);
     }
 
     let cx = context!(parts);
@@ -68,15 +68,15 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
         (Message::TimeoutNow, _) if cx.raft.obeys_timeout_now(from, term) => {
             parts
                 .election
-                .note_suspicion(cx.now, SuspicionReason::AskedTo, cx.out);
+                .record_suspicion(cx.now, SuspicionReason::Transfer, cx.out);
             parts.step(|raft| raft.step_timeout_now(from, term));
         }
-        (Message::Deaf(count), _) => parts.election.note_deaf_leader(cx.now, count),
+        (Message::Deaf(count), _) => parts.election.record_deaf_leader(cx.now, count),
         (Message::Fetch(fetch), _) => parts.bodies.handle_fetch(from, &fetch, cx),
         (Message::Bodies(bodies), _) => handle_bodies(parts, from, bodies),
         // The requests are probably in our socket. Fetched copies would jump that queue and miss
         // their congestion mark.
-        (Message::ForwardIds(_), Some(_)) if parts.follower.was_just_behind(cx.now) => {
+        (Message::ForwardIds(_), Some(_)) if parts.follower.was_recently_lagging(cx.now) => {
             cx.counters().forward_ids_ignored += 1
         }
         (Message::ForwardIds(forward_ids), Some(leader)) => {
@@ -101,7 +101,7 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
             }
         }
         (Message::StateHash(state), _) => {
-            if parts.execution.note_state_hash(from, state) {
+            if parts.execution.handle_state_hash(from, state) {
                 snapshot_store::compare_state_hashes(parts);
             }
         }
@@ -168,20 +168,20 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
     }
 
     let now = parts.now;
-    parts.time.follow(now, term, heartbeat.time);
+    parts.time.record_leader_time(now, term, heartbeat.time);
     parts
         .follower
         .handle_heartbeat(now, heartbeat, &mut parts.replica);
     parts
         .execution
-        .note_commit_of_leader(now, heartbeat.commit, parts.replica.raft());
+        .record_leader_commit(now, heartbeat.commit, parts.replica.raft());
 }
 
 /// Handles fetched request bodies, or a session update forwarded by a follower.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts
         .bodies
-        .note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
+        .handle_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
 
     let mut has_new_bodies = false;
     for piece in bodies.found {
@@ -190,7 +190,7 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
             handle_forwarded_update(parts, piece);
         } else if let Some(body) = parts
             .bodies
-            .take_piece(parts.now, from, piece, &mut parts.out)
+            .handle_piece(parts.now, from, piece, &mut parts.out)
         {
             has_new_bodies = true;
             handle_fetched_body(parts, head, body);
@@ -211,7 +211,7 @@ fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     } else if parts.leader.is_some() {
         parts
             .time
-            .take_update(Via::Group, piece.head, piece.bytes, cx);
+            .handle_update(Via::Group, piece.head, piece.bytes, cx);
     } else {
         // A former leader must not forward the update again.
         cx.counters().session_updates_ignored_not_leader += 1;

@@ -37,10 +37,10 @@ pub(crate) fn handle_snapshot_store(
     event: SnapshotStoreEvent,
 ) {
     match event {
-        SnapshotStoreEvent::JournalRead(first, read) if parts.repair_source.awaits(first) => {
+        SnapshotStoreEvent::WalRead(first, read) if parts.repair_source.awaits(first) => {
             _ = parts.repair_source.handle_read(read, context!(parts));
         }
-        SnapshotStoreEvent::JournalRead(first, read) => {
+        SnapshotStoreEvent::WalRead(first, read) => {
             repair.handle_read(parts.now, first, read, &mut parts.out)
         }
         SnapshotStoreEvent::Sealed {

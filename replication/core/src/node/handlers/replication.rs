@@ -40,7 +40,7 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
         Incoming::SessionUpdate { via, head, body } => {
             parts
                 .time
-                .take_update(*via, *head, std::mem::take(body), context!(parts));
+                .handle_update(*via, *head, std::mem::take(body), context!(parts));
             if parts.leader.is_some() {
                 parts.leave_fast_path();
             }
@@ -78,7 +78,7 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
 
 /// Adds a request to the unordered set unless it is a duplicate. Returns whether it is new.
 pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> bool {
-    let Admission { is_new, queued } = parts.intake.take(
+    let Admission { is_new, queued } = parts.intake.admit(
         request,
         parts.execution.applied(),
         &mut parts.bodies,
@@ -87,7 +87,7 @@ pub(super) fn admit_request(parts: &mut Parts, request: &mut ClientRequest) -> b
     if parts.leader.is_none()
         && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity))
     {
-        parts.election.note_request();
+        parts.election.record_request();
     }
 
     enqueue(parts, queued, RequestSource::Client);
@@ -137,7 +137,7 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     persist(parts);
     parts.has_work |= parts
         .log_reader
-        .read_if_wished(&mut parts.replica, &mut parts.out);
+        .start_pending_read(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
 
     is_slow_path && is_steady(parts)
@@ -151,20 +151,20 @@ fn run_slow_path(parts: &mut Parts) {
 
     let applied = parts.execution.applied();
     while let Some(leader) = &mut parts.leader
-        && let Some((head, body)) = leader.take_inherited(applied, &mut parts.out)
+        && let Some((head, body)) = leader.pop_inherited(applied, &mut parts.out)
     {
         admit_request(parts, &mut ClientRequest::at(parts.now, head, body));
     }
 
     if parts.leader.is_some() {
-        parts.follower.forget_reports();
+        parts.follower.cancel_reports();
         commands::propose_own_changes(parts);
     }
     if let Some(leader) = &mut parts.leader {
         leader.maintain_aggregator(&parts.peers, context!(parts));
         parts
             .election
-            .note_first_commit(parts.now, parts.replica.raft());
+            .record_first_commit(parts.now, parts.replica.raft());
     }
 }
 
@@ -255,7 +255,7 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
         let is_full =
             |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
-        parts.follower.note_arrival(&append, is_full);
+        parts.follower.record_arrival(&append, is_full);
         append_entries(parts, from, append);
 
         if parts.follower.has_pending() || parts.bodies.missing() > 0 {
@@ -296,7 +296,7 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
         parts.peers.heard_leader(parts.now);
         parts
             .election
-            .note_leader_alive(parts.now, from, term, &mut parts.out);
+            .record_leader_alive(parts.now, from, term, &mut parts.out);
     }
     is_accepted
 }
@@ -343,7 +343,7 @@ fn append_entries(parts: &mut Parts, from: MemberId, append: Append) -> bool {
 /// Sends the pending acknowledgement, if any, which covers everything since the previous one.
 fn acknowledge(parts: &mut Parts) {
     let cx = context!(parts);
-    let Some(gaps) = parts.follower.take_due(&parts.peers, cx) else {
+    let Some(gaps) = parts.follower.poll_ack(&parts.peers, cx) else {
         return;
     };
 
@@ -351,7 +351,7 @@ fn acknowledge(parts: &mut Parts) {
         .follower
         .make_ack(&parts.replica, &parts.execution, &parts.time, cx);
     if ack.heartbeat {
-        parts.load.state_waits(&mut ack);
+        parts.load.report_waits(&mut ack);
         ack.disk_size = parts.intake.quota().disk_size();
     }
 
@@ -386,13 +386,13 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
         parts.step(|raft| raft.persisted_up_to(index, term));
     }
     if parts.raft().persisted() > previously_persisted {
-        parts.follower.owe_ack();
+        parts.follower.schedule_ack();
         parts
             .follower
             .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
     }
     if !was_term_safe && parts.replica.is_term_safe() {
-        parts.follower.owe_ack();
+        parts.follower.schedule_ack();
     }
 
     let may_promise = parts.peers.stale_store().is_none();
@@ -422,7 +422,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     };
 
     let previously_in_step = leader.followers().in_step();
-    let Some(counted) = leader.note_ack(from, ack, context!(parts)) else {
+    let Some(counted) = leader.record_ack(from, ack, context!(parts)) else {
         return;
     };
 
@@ -488,7 +488,7 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
         let Some(leader) = &mut parts.leader else {
             return;
         };
-        if !leader.note_figures(commit.arm, figures, &parts.peers, context!(parts)) {
+        if !leader.record_figures(commit.arm, figures, &parts.peers, context!(parts)) {
             continue;
         }
 
@@ -502,7 +502,7 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
         };
         leader
             .replicator_mut()
-            .follow_raft(parts.now, figures.id, parts.replica.raft());
+            .sync_match_index(parts.now, figures.id, parts.replica.raft());
     }
 
     if let Some(leader) = &mut parts.leader {
@@ -528,7 +528,7 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
     parts.replica.applied(index);
     match &mut parts.leader {
         Some(leader) => leader.handle_applied(at, index),
-        None => parts.follower.note_replies(at, answered),
+        None => parts.follower.record_replies(at, answered),
     }
 
     let held_for_followers = parts

@@ -48,15 +48,15 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
         SnapshotStoreEvent::TablesScrubbed(is_last) => {
             parts.scrubber.handle_tables_step(now, is_last)
         }
-        SnapshotStoreEvent::JournalScrubbed(result) => handle_wal_scrubbed(parts, result),
-        SnapshotStoreEvent::JournalRead(first, read) => handle_wal_read(parts, first, read),
+        SnapshotStoreEvent::WalScrubbed(result) => handle_wal_scrubbed(parts, result),
+        SnapshotStoreEvent::WalRead(first, read) => handle_wal_read(parts, first, read),
         SnapshotStoreEvent::Received { number, received } => parts
             .transfer
             .handle_written(number, received, execution, cx),
         SnapshotStoreEvent::NotReceived(info) => {
             parts
                 .transfer
-                .handle_no_room(now, info, parts.snapshots.disk(), cx.out)
+                .handle_out_of_space(now, info, parts.snapshots.disk(), cx.out)
         }
         SnapshotStoreEvent::Sealed {
             sealed: Sealed::Whole(info),
@@ -137,9 +137,9 @@ fn replace_wal(parts: &mut Parts, error: &StorageError) {
     let last = parts.replica.raft().log().last();
     if parts
         .snapshots
-        .handle_damaged_journal(last, error, &mut parts.out)
+        .handle_damaged_wal(last, error, &mut parts.out)
     {
-        parts.replica.start_journal_afresh();
+        parts.replica.start_wal_segment();
     }
 }
 
@@ -200,7 +200,7 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let replaced = parts.replica.restore(log, meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;
 
-    let remembered = meta.remembered(parts.now, parts.config.limits.plain);
+    let remembered = meta.remembered(parts.now, parts.config.limits.sessionless);
     guard!(
         "put-back-from-before-restart",
         replaced.len() as u64 > recent

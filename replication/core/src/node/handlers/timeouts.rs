@@ -81,16 +81,16 @@ pub(crate) fn handle(parts: &mut Parts) {
         // datagrams may be waiting in our socket.
         let delay = now.since(parts.next_tick);
         if delay >= parts.config.timing.tick {
-            parts.election.note_missed_tick();
+            parts.election.record_missed_tick();
             if parts.leader.is_some() {
-                parts.election.note_stall_as_leader(delay);
+                parts.election.record_stall_as_leader(delay);
             }
         }
         parts.next_tick = now + parts.config.timing.tick;
         tick(parts);
     }
 
-    if parts.election.take_overdue(now) {
+    if parts.election.poll_short_limit(now) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
     if let Some(append) = parts.follower.take_overdue(now, parts.replica.raft())
@@ -166,7 +166,7 @@ fn tick_as_leader(parts: &mut Parts) {
     {
         parts
             .execution
-            .note_commit_of_leader(now, raft.commit(), raft);
+            .record_leader_commit(now, raft.commit(), raft);
     }
 
     check_time_of_day(parts);

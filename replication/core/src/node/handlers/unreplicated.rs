@@ -9,9 +9,13 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
         Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
         Incoming::SessionUpdate { head, body, .. } => {
-            parts
-                .time
-                .update_alone(parts.now, head, body, &mut parts.execution, &mut parts.out);
+            parts.time.handle_update_unreplicated(
+                parts.now,
+                head,
+                body,
+                &mut parts.execution,
+                &mut parts.out,
+            );
         }
         Incoming::Handshake {
             from,
@@ -38,7 +42,7 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     let body = request.take_body();
     let ClientRequest { arrival, head, .. } = &*request;
     if *now >= arrival.deadline {
-        out.counters_mut().requests_refused_given_up += 1;
+        out.counters_mut().requests_refused_abandoned += 1;
         intake.forwarders_mut().finished(head);
         return;
     }
@@ -58,10 +62,10 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
         return;
     }
 
-    time.set_time_alone(*now, execution, out);
+    time.sync_time_unreplicated(*now, execution, out);
     count_received(head, out);
     out.counters_mut().replies_assigned += u64::from(head.operations());
-    execution.dispatch_alone(*now, *arrival, entry, body, out);
+    execution.dispatch_unreplicated(*now, *arrival, entry, body, out);
 }
 
 /// Accepts a clock jump that an operator has confirmed.
@@ -69,7 +73,7 @@ pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
     parts
         .time
-        .set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
+        .sync_time_unreplicated(parts.now, &mut parts.execution, &mut parts.out);
     parts.leave_fast_path();
 }
 
@@ -79,7 +83,7 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
     if is_slow_path {
         parts
             .time
-            .keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+            .poll_unreplicated(parts.now, &mut parts.execution, &mut parts.out);
     }
     parts.observe_load(Some(0));
     is_slow_path && parts.time.is_steady()
@@ -98,5 +102,5 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
     timeouts::announce(parts);
     parts
         .time
-        .keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+        .poll_unreplicated(parts.now, &mut parts.execution, &mut parts.out);
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::config::Program;
+use crate::config::BuildInfo;
 use crate::id::LogIndex;
 
 /// Replaying the log produced a different state hash than a quorum confirmed before the restart.
@@ -13,14 +13,19 @@ use crate::id::LogIndex;
 pub struct ChangedReplies {
     equal_at: LogIndex,
     index: LogIndex,
-    before: Program,
-    now: Program,
+    before: BuildInfo,
+    now: BuildInfo,
 }
 
 impl ChangedReplies {
     /// The difference lies in `equal_at + 1..=index`. `before` stored the hash and `now` replayed
     /// the log.
-    pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
+    pub(crate) fn new(
+        equal_at: LogIndex,
+        index: LogIndex,
+        before: BuildInfo,
+        now: BuildInfo,
+    ) -> Self {
         Self {
             equal_at,
             index,
@@ -112,14 +117,14 @@ mod tests {
 
     #[test]
     fn the_text_names_the_entries_and_blames_an_upgrade_only_if_the_program_has_changed() {
-        let before = Program {
+        let before = BuildInfo {
             version: 1,
             build: 0xa,
         };
         for (now, equal_at, parts) in [
             (before, 8, ["first at entry 9.", "same initial state"]),
             (
-                Program {
+                BuildInfo {
                     build: 0xb,
                     ..before
                 },
@@ -127,7 +132,7 @@ mod tests {
                 ["entries 4 to 9.", "without a higher `VERSION`"],
             ),
             (
-                Program {
+                BuildInfo {
                     version: 2,
                     build: 0xb,
                 },

@@ -69,7 +69,7 @@ r2p2::counters! {
     /// Requests the leader dropped because they waited too long to be ordered.
     requests_refused_waited_too_long,
     /// Requests dropped before ordering because the client's deadline had passed.
-    requests_refused_given_up,
+    requests_refused_abandoned,
     /// Requests that met a standing queue and got a congestion mark, which slows the client down.
     requests_marked,
     /// Requests from clients that reported backing off because of a standing queue in the network.
@@ -168,7 +168,7 @@ r2p2::counters! {
     /// Request bodies that a Fetch asked for but this node did not have.
     bodies_unavailable,
     /// Fetches abandoned because the follower that reported the request no longer had its body.
-    bodies_of_forward_ids_given_up,
+    forwarded_bodies_abandoned,
     /// Request bodies from other nodes that were unsolicited or did not match their hash.
     bodies_unexpected,
     /// Fetches skipped because too many bodies were already missing.
@@ -197,7 +197,7 @@ r2p2::counters! {
     snapshots_out_of_space,
     /// Times that low disk space forced this node to drop entries or snapshots retained for other
     /// members or backups.
-    holds_given_up,
+    holds_abandoned,
     /// Snapshots and checkpoints that failed because the service could not write its state.
     snapshots_failed,
     /// Checkpoints written. Each saves the changed table rows and the rest of the replicated state.
@@ -217,7 +217,7 @@ r2p2::counters! {
     /// Repair replies ignored because they were late, duplicated or not what the node needed.
     repair_replies_ignored,
     /// WAL reads, after a restart or for a follower that is catching up.
-    journal_reads,
+    wal_reads,
     /// Completed scrub passes. Each checks the newest snapshot and the WAL for damage.
     scrub_passes,
     /// Snapshots fully received and verified.

@@ -224,7 +224,7 @@ impl Outbox {
             ..Extensions::default()
         };
         let header_len = extensions.header_len();
-        let mut packet = message.emit_behind(header_len, &envelope);
+        let mut packet = message.emit_with_headroom(header_len, &envelope);
         extensions.digest = key.map(|key| r2p2::digest(&key, None, &packet[header_len..]));
 
         if packet.len() <= packet_max {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hovercraft_multicast::CounterValue;
 
 use super::histogram::Histogram;
-use crate::config::Program;
+use crate::config::BuildInfo;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::{MemberRole, Membership};
 
@@ -124,7 +124,7 @@ pub struct StatusReport {
     pub diverged_at: Option<u64>,
     /// Disk space shortage, if any.
     #[prost(message, optional, tag = "161")]
-    pub missing_room: Option<MissingRoom>,
+    pub missing_space: Option<DiskShortage>,
     /// The committed quota and this node's usage.
     #[prost(message, optional, tag = "180")]
     pub quota: Option<QuotaStatus>,
@@ -143,7 +143,7 @@ pub struct StatusReport {
     pub confirmed: u64,
     /// The last divergence since startup, even if it was repaired.
     #[prost(message, optional, tag = "73")]
-    pub difference: Option<Difference>,
+    pub difference: Option<DivergenceReport>,
     /// Identifies the [build](crate::NodeConfig::build) among those with the same service version.
     #[prost(fixed64, tag = "74")]
     pub build: u64,
@@ -172,13 +172,13 @@ pub struct StatusReport {
     pub agreed_ahead_s: Option<i64>,
     /// Service version of this build.
     #[prost(uint32, tag = "130")]
-    pub program_version: u32,
+    pub build_version: u32,
     /// Fingerprint of the service name, version and schemas in this build.
     #[prost(fixed64, tag = "131")]
-    pub program_fingerprint: u64,
+    pub build_fingerprint: u64,
     /// Active service version according to the committed settings, or 0 if unknown.
     #[prost(uint32, tag = "132")]
-    pub version_in_force: u32,
+    pub active_version: u32,
     /// Index of the last entry that changed the service version or the format, or 0.
     #[prost(uint64, tag = "133")]
     pub version_since: u64,
@@ -198,10 +198,10 @@ pub struct StatusReport {
     pub premature_pair: Option<String>,
     /// Newest [format](crate::Format) that this build supports.
     #[prost(uint32, tag = "137")]
-    pub program_format: u32,
+    pub build_format: u32,
     /// Active format according to the committed settings.
     #[prost(uint32, tag = "138")]
-    pub format_in_force: u32,
+    pub active_format: u32,
     /// Whether the group is overloaded, as reported by a leader or unreplicated node. This doesn't
     /// affect [readiness](Self::unready).
     #[prost(bool, tag = "142")]
@@ -304,7 +304,7 @@ pub struct QuotaStatus {
 
 /// A shortage of disk space. See docs/internals/protocol/snapshots.md#disk-space.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct MissingRoom {
+pub struct DiskShortage {
     /// Minimum number of additional bytes needed.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
@@ -313,7 +313,7 @@ pub struct MissingRoom {
     pub effect: String,
 }
 
-impl MissingRoom {
+impl DiskShortage {
     /// Returns the most serious shortage, given the bytes missing for each purpose.
     pub(crate) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
         let shortages = [
@@ -359,7 +359,7 @@ pub struct Damage {
 
 /// The extent and cause of a divergence between replicas. Its `Display` output includes the remedy.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Difference {
+pub struct DivergenceReport {
     /// Index of the first entry whose reply may be wrong.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
@@ -368,7 +368,7 @@ pub struct Difference {
     pub upgrade: Option<String>,
 }
 
-impl Difference {
+impl DivergenceReport {
     /// A divergence between replicas that run the same build.
     pub(crate) fn unexplained(affected_from: LogIndex) -> Self {
         Self {
@@ -380,8 +380,8 @@ impl Difference {
     /// A divergence between replicas that run different builds.
     pub(crate) fn by_upgrade(
         affected_from: LogIndex,
-        (node, build): (NodeId, Program),
-        (other_node, other_build): (NodeId, Program),
+        (node, build): (NodeId, BuildInfo),
+        (other_node, other_build): (NodeId, BuildInfo),
     ) -> Self {
         let fault = if build.version == other_build.version {
             "without a higher `VERSION`"
@@ -430,7 +430,7 @@ impl Difference {
     }
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for DivergenceReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}. {}", self.summary(), self.remedy())
     }

@@ -90,7 +90,7 @@ impl ClusterIdentity {
     /// Switches to a new cluster with a random id.
     pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let random = mix(&[self.config.cluster_seed, self.id.0]);
-        self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
+        self.enter(ClusterId::UNKNOWN.complete_with(random), replica, out);
     }
 
     fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {

@@ -40,7 +40,7 @@ use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::log::settings::{SETTINGS_LEN_MAX, Settings};
 use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
 use crate::message::{
-    Envelope, Figures, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused,
+    Envelope, MemberProgress, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused,
     StateHash,
 };
 use crate::node::context::Context;
@@ -495,7 +495,7 @@ impl Peers {
 
         if header.first && header.last {
             self.reassembler
-                .check_whole(&header, packet.payload())
+                .check_single_packet(&header, packet.payload())
                 .map_err(|_| Malformed)?;
             return Ok(Some(Message::parse_borrowed(packet.payload())));
         }
@@ -974,7 +974,7 @@ impl Peers {
 
         self.exchange_at = now + self.config.timing.election_min();
         let updates = self.roster.take_updates();
-        replica.store_news(&updates);
+        replica.store_peer_updates(&updates);
 
         let stored = replica.promised();
         let raft = replica.raft();
@@ -1053,7 +1053,7 @@ impl Peers {
 
     /// Verifies that a member really acknowledged the match index that the aggregator reports for
     /// it.
-    pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
+    pub(super) fn is_genuine(&self, arm: u64, figures: &MemberProgress, raft: &Consensus) -> bool {
         self.trusts_aggregator()
             || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }

@@ -11,16 +11,16 @@ use r2p2::Instant;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, Term};
 use crate::log::{Log, LogRecord, read_cache};
-use crate::node::replica::wal::Wal;
+use crate::node::replica::wal::WalTracker;
 use crate::node::snapshots::Meta;
 use crate::requests::sessionless_dedup::SessionlessDedup;
-use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
+use crate::storage::{HardState, StorageError, Stored, StoredRecord, Wal};
 
 /// State derived from storage.
 pub(crate) struct Restored {
     pub(crate) log: Log,
     pub(crate) sessionless: SessionlessDedup,
-    pub(crate) wal: Wal,
+    pub(crate) wal: WalTracker,
 }
 
 /// What a [`Restoration`] needs next.
@@ -61,11 +61,11 @@ impl Restoration {
         mut stored: Stored,
     ) -> Result<Self, StorageError> {
         let mut log = Log::new(config.membership.clone());
-        let mut sessionless = SessionlessDedup::new(config.limits.plain);
+        let mut sessionless = SessionlessDedup::new(config.limits.sessionless);
         if let Some((info, meta)) = &stored.snapshot {
             let meta = Meta::of(info, Some(meta))?;
             log = meta.log_after(&config.membership);
-            sessionless = meta.remembered(now, config.limits.plain);
+            sessionless = meta.remembered(now, config.limits.sessionless);
             // The node may have received the snapshot without ever seeing that term.
             if meta.known_in > stored.hard_state.term {
                 guard!("restart-behind-snapshot-term");
@@ -79,7 +79,7 @@ impl Restoration {
         // The WAL continues the snapshot only if it also contains the snapshot's last entry.
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
         guard!(
-            "restart-with-replaced-journal",
+            "restart-with-replaced-wal",
             is_replaced && stored.log.last() > log.last()
         );
         let last = if is_replaced {
@@ -89,11 +89,11 @@ impl Restoration {
         };
 
         let log = if config.durable {
-            log.with_journal(true).with_earlier(&stored.log)
+            log.with_wal(true).with_earlier(&stored.log)
         } else {
             log
         };
-        let wal = Wal::new(&stored.log, stored.snapshot.as_ref().map(|(info, _)| *info));
+        let wal = WalTracker::new(&stored.log, stored.snapshot.as_ref().map(|(info, _)| *info));
         let restored = Restored {
             log,
             sessionless,
@@ -153,16 +153,10 @@ impl Restoration {
     /// Restores entries until the log is complete or one is unreadable.
     ///
     /// [`StorageError::OpenFiles`] is returned as an error, because it doesn't indicate damage.
-    pub(crate) fn read(
-        &mut self,
-        now: Instant,
-        journal: &mut dyn Journal,
-    ) -> Result<(), StorageError> {
-        self.restored
-            .wal
-            .measure_retained(&self.stored.log, journal);
+    pub(crate) fn read(&mut self, now: Instant, wal: &mut dyn Wal) -> Result<(), StorageError> {
+        self.restored.wal.measure_retained(&self.stored.log, wal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
-            let read = journal.read(index, read_cache::run_bytes(&self.config.limits.retention));
+            let read = wal.read(index, read_cache::run_bytes(&self.config.limits.retention));
             if let Err(error @ StorageError::OpenFiles(_)) = read {
                 return Err(error);
             }
@@ -216,7 +210,7 @@ impl Restoration {
                 )));
             }
 
-            let record = LogRecord::of_stored(now, index, record.clone())
+            let record = LogRecord::from_stored(now, index, record.clone())
                 .map_err(|error| self.explain(error))?;
             let Restored {
                 log,
@@ -231,7 +225,7 @@ impl Restoration {
         }
 
         let committed = self.confirmed().min(self.log().last());
-        if self.log().may_compact(committed) && !mutated!(JournalKeptInMemory) {
+        if self.log().may_compact(committed) && !mutated!(WalKeptInMemory) {
             self.restored
                 .log
                 .compact(committed, &self.config.limits.retention);
@@ -274,11 +268,11 @@ impl Restoration {
         .with_settings(restored.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
 
-        let sessionless = SessionlessDedup::new(self.config.limits.plain);
+        let sessionless = SessionlessDedup::new(self.config.limits.sessionless);
         Restored {
             log,
             sessionless,
-            wal: Wal::default(),
+            wal: WalTracker::default(),
         }
     }
 

@@ -39,7 +39,7 @@ struct Pass {
 enum Step {
     Snapshot { info: SnapshotInfo, next_chunk: u64 },
     Tables,
-    Journal,
+    Wal,
 }
 
 impl Scrubber {
@@ -69,7 +69,7 @@ impl Scrubber {
                 info,
                 next_chunk: 0,
             },
-            None => Step::Journal,
+            None => Step::Wal,
         };
         let pass = self.pass.get_or_insert(Pass {
             steps: 0,
@@ -81,7 +81,7 @@ impl Scrubber {
         if let Step::Snapshot { info, next_chunk } = pass.next
             && (next_chunk >= info.chunks().max(1) || newest != Some(info))
         {
-            pass.next = Step::Journal;
+            pass.next = Step::Wal;
         }
 
         let work = match &mut pass.next {
@@ -91,7 +91,7 @@ impl Scrubber {
                 *next_chunk += SCRUB_STEP_CHUNKS;
                 SnapshotStoreWork::Scrub { id: info.id, first }
             }
-            Step::Journal => SnapshotStoreWork::ScrubJournal,
+            Step::Wal => SnapshotStoreWork::ScrubWal,
         };
         out.snapshot_store(work);
     }
@@ -99,7 +99,7 @@ impl Scrubber {
     /// Completes a step over the tables, moving on to the WAL after the last one.
     pub(crate) fn handle_tables_step(&mut self, now: Instant, is_last: bool) {
         if is_last && let Some(pass) = &mut self.pass {
-            pass.next = Step::Journal;
+            pass.next = Step::Wal;
         }
         self.handle_step(now);
     }
@@ -130,7 +130,7 @@ mod tests {
     use crate::node::output::Output;
 
     #[test]
-    fn a_pass_checks_the_snapshot_and_the_journal_in_steps_and_then_pauses() {
+    fn a_pass_checks_the_snapshot_and_the_wal_in_steps_and_then_pauses() {
         let mut parts = Parts::new(|config| config.durable = true);
         let mut scrubber = Scrubber::new(START, &parts.config);
         let info = SnapshotInfo {
@@ -144,7 +144,7 @@ mod tests {
         for millis in (0..=10_200).step_by(50) {
             scrubber.tick(at(millis), Some(info), &mut parts.out);
             if let Some(Output::SnapshotStore(work)) = parts.outputs().pop() {
-                if work == SnapshotStoreWork::ScrubJournal {
+                if work == SnapshotStoreWork::ScrubWal {
                     scrubber.finish_pass(at(millis), &mut parts.out);
                 } else {
                     scrubber.handle_step(at(millis));
@@ -159,7 +159,7 @@ mod tests {
             [
                 (5000, chunks(0)),
                 (5100, chunks(32)),
-                (5200, SnapshotStoreWork::ScrubJournal),
+                (5200, SnapshotStoreWork::ScrubWal),
                 (10_200, chunks(0))
             ]
         );

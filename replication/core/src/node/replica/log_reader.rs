@@ -46,20 +46,20 @@ impl LogReader {
     /// Returns `true` if the request queue was full of stale requests. Newer ones may have been
     /// dropped, so the caller must immediately look up the entries it needs again.
     #[inline]
-    pub(crate) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
+    pub(crate) fn start_pending_read(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
         if !self.config.durable || self.is_reading {
             return false;
         }
 
-        let was_full = replica.raft().log().drops_wishes();
-        let Some(first) = replica.log_mut().take_wish() else {
+        let was_full = replica.raft().log().is_read_queue_full();
+        let Some(first) = replica.log_mut().pop_pending_read() else {
             return was_full;
         };
 
         self.is_reading = true;
-        out.counters_mut().journal_reads += 1;
+        out.counters_mut().wal_reads += 1;
         let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
-        out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
+        out.snapshot_store(SnapshotStoreWork::ReadWal { first, bytes_max });
         false
     }
 
@@ -78,7 +78,7 @@ impl LogReader {
     ) -> Result<(), StorageError> {
         self.is_reading = false;
         let log = replica.log_mut();
-        if !log.is_only_in_journal(first) {
+        if !log.is_only_in_wal(first) {
             return Ok(());
         }
 
@@ -91,7 +91,7 @@ impl LogReader {
             return Ok(());
         }
         let last_in_wal = log.first() - 1;
-        replica.forget_journal_up_to(execution.needs_after().min(last_in_wal));
+        replica.forget_wal_up_to(execution.needs_after().min(last_in_wal));
         Err(error)
     }
 
@@ -110,7 +110,7 @@ impl LogReader {
     /// Reports the read cache's usage, in runs of consecutive entries.
     pub(crate) fn queue(log: &Log) -> Queue {
         Queue::new(
-            "runs of entries read from the journal",
+            "runs of entries read from the WAL",
             log.read_cache_runs(),
             read_cache::RUNS_MAX,
         )

@@ -19,7 +19,7 @@ use r2p2::Instant;
 use raft::eraftpb::{Message as RaftMessage, MessageType};
 
 use self::persistence::Persistence;
-use self::wal::Wal;
+use self::wal::WalTracker;
 use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
@@ -313,7 +313,7 @@ impl Replica {
 
         let replaced = self.raft.log_mut().truncate(commit + 1);
         self.raft
-            .restore(log.with_journal(self.config.durable), known_in);
+            .restore(log.with_wal(self.config.durable), known_in);
         self.persistence.log_replaced();
         self.has_new_membership = true;
         replaced
@@ -354,17 +354,17 @@ impl Replica {
 
     /// Forgets a leader that may have failed, which frees us to vote for other candidates.
     pub(super) fn doubt_leader(&mut self) {
-        self.raft.doubt_leader();
+        self.raft.forget_leader();
     }
 
     /// Makes the leader pass its next quorum check.
     pub(super) fn exempt_followers(&mut self) {
-        self.raft.exempt_followers();
+        self.raft.mark_followers_active();
     }
 
-    /// See [`Consensus::exempt_leader`].
+    /// See [`Consensus::reset_election_timer`].
     pub(super) fn exempt_leader(&mut self) {
-        self.raft.exempt_leader();
+        self.raft.reset_election_timer();
     }
 
     /// Evicts entries up to `applied` from memory, as far as the retention limits require.
@@ -405,10 +405,7 @@ impl Replica {
         } else {
             LogIndex::MAX
         };
-        guard!(
-            "compact-journal-during-replay",
-            self.raft.applicable() > limit
-        );
+        guard!("compact-wal-during-replay", self.raft.applicable() > limit);
         self.raft.applicable().min(limit)
     }
 
@@ -418,17 +415,17 @@ impl Replica {
     pub(super) fn persist(
         &mut self,
         compacted: Option<(LogIndex, Term)>,
-        wal: &mut Wal,
+        wal: &mut WalTracker,
         out: &mut Outbox,
     ) {
         if let Some((index, _)) = compacted {
-            self.forget_journal_up_to(index);
+            self.forget_wal_up_to(index);
         }
         self.persistence.persist(&self.raft, compacted, wal, out);
     }
 
     /// Delays acknowledgements until the WAL records the snapshot that the log starts from.
-    pub(super) fn await_snapshot_in_journal(&mut self) {
+    pub(super) fn await_snapshot_in_wal(&mut self) {
         self.persistence.await_new_base();
     }
 
@@ -448,12 +445,12 @@ impl Replica {
     }
 
     /// See [`Persist::starts_afresh`](crate::storage::Persist::starts_afresh).
-    pub(super) fn start_journal_afresh(&mut self) {
+    pub(super) fn start_wal_segment(&mut self) {
         self.persistence.start_afresh();
     }
 
-    pub(super) fn forget_journal_up_to(&mut self, index: LogIndex) {
-        self.raft.forget_journal_up_to(index);
+    pub(super) fn forget_wal_up_to(&mut self, index: LogIndex) {
+        self.raft.forget_wal_up_to(index);
     }
 
     /// Returns the log, for managing its cache of WAL reads.
@@ -507,7 +504,7 @@ impl Replica {
         self.persistence.record_peer_start(of);
     }
 
-    pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
+    pub(super) fn store_peer_updates(&mut self, news: &[PeerStorage]) {
         self.persistence.queue_peer_updates(news);
     }
 
@@ -519,7 +516,7 @@ impl Replica {
         self.persistence.queue_hash(hash, news);
     }
 
-    pub(super) fn hurry_hashes(&mut self) {
+    pub(super) fn flush_hashes(&mut self) {
         self.persistence.hurry_hashes();
     }
 
@@ -660,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_keeps_the_journal_although_a_received_snapshot_contains_it() {
+    fn a_replay_keeps_the_wal_although_a_received_snapshot_contains_it() {
         let mut parts = Parts::following(|config| {
             config.durable = true;
             config.limits.retention.entries_max = 2;

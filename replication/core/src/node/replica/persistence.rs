@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 
-use super::wal::Wal;
+use super::wal::WalTracker;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::message::{Message, StateHash};
@@ -273,7 +273,7 @@ impl Persistence {
         &mut self,
         raft: &Consensus,
         compacted: Option<(LogIndex, Term)>,
-        wal: &mut Wal,
+        wal: &mut WalTracker,
         out: &mut Outbox,
     ) {
         let number = self.number + 1;
@@ -460,7 +460,7 @@ mod tests {
         persistence.persist(
             parts.replica.raft(),
             None,
-            &mut Wal::default(),
+            &mut WalTracker::default(),
             &mut parts.out,
         );
         !parts.outputs().is_empty()
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_promised_until_the_journal_knows_of_a_received_snapshot() {
+    fn nothing_is_promised_until_the_wal_knows_of_a_received_snapshot() {
         let mut parts = Parts::following(|_| {});
         let mut persistence = in_new_term(&mut parts);
         persistence.persisted_up_to(1);

@@ -11,7 +11,7 @@ use crate::id::{LogIndex, Term};
 use crate::log::LogRecord;
 use crate::log::entry::ENTRY_LEN;
 use crate::snapshot::SnapshotInfo;
-use crate::storage::{Journal, Terms};
+use crate::storage::{Terms, Wal};
 
 /// How much WAL is retained for followers, as a multiple of the growth that triggers a checkpoint.
 const RETAINED: u64 = 8;
@@ -48,7 +48,7 @@ struct Point {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Wal {
+pub(crate) struct WalTracker {
     /// Growth since the last successful save started.
     unsaved: Growth,
     /// Sorted by index.
@@ -63,7 +63,7 @@ pub(crate) struct Wal {
     has_new_checkpoint: bool,
 }
 
-impl Wal {
+impl WalTracker {
     pub(crate) fn new(terms: &Terms, saved: Option<SnapshotInfo>) -> Self {
         let mut wal = Self {
             compacted: terms.base().0,
@@ -80,17 +80,17 @@ impl Wal {
 
     /// Adds compaction points among the entries retained before a restart, so that they keep aging.
     /// Otherwise the WAL would grow with every restart.
-    pub(crate) fn measure_retained(&mut self, terms: &Terms, journal: &dyn Journal) {
+    pub(crate) fn measure_retained(&mut self, terms: &Terms, wal: &dyn Wal) {
         let saved = match self.points.front() {
             Some(point) if point.index > self.released => point.index,
             _ => return,
         };
 
-        let unsaved_bytes = journal.size_after(saved);
+        let unsaved_bytes = wal.size_after(saved);
         for step in 1..RETAINED {
             let entries = (saved - self.compacted) * step / RETAINED;
             let index = saved - entries;
-            let bytes = journal.size_after(index).saturating_sub(unsaved_bytes);
+            let bytes = wal.size_after(index).saturating_sub(unsaved_bytes);
             if let Some(term) = terms.term_at(index) {
                 self.points.push_front(Point {
                     index,
@@ -132,7 +132,7 @@ impl Wal {
         for point in &mut self.points {
             point.later.add(covered);
             if point.later.reaches(limits, RETAINED)
-                && point.later.bytes >= limits.journal_kept_min as u64
+                && point.later.bytes >= limits.wal_retained_min as u64
             {
                 self.released = self.released.max(point.index);
             }
@@ -218,7 +218,7 @@ mod tests {
 
     use super::*;
     use crate::log::entry::Entry;
-    use crate::storage::MemoryJournal;
+    use crate::storage::MemoryWal;
 
     fn checkpoint(index: LogIndex) -> SnapshotInfo {
         SnapshotInfo {
@@ -230,10 +230,10 @@ mod tests {
     }
 
     /// Saves a checkpoint of 10 more empty entries, and returns the compacted index.
-    fn save(wal: &mut Wal, index: LogIndex, journal_kept_min: usize) -> Option<LogIndex> {
+    fn save(wal: &mut WalTracker, index: LogIndex, wal_retained_min: usize) -> Option<LogIndex> {
         let limits = SnapshotLimits {
             after_entries: 10,
-            journal_kept_min,
+            wal_retained_min,
             ..SnapshotLimits::default()
         };
         wal.cover(
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn entries_outlast_eight_checkpoints_and_a_minimum_of_bytes() {
-        let mut wal = Wal::default();
+        let mut wal = WalTracker::default();
         assert!((1..=RETAINED).all(|number| save(&mut wal, 10 * number, 0).is_none()));
         assert_eq!(save(&mut wal, 90, 0), Some(10));
 
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn a_restart_drops_nothing_and_retained_entries_age_by_their_real_sizes() {
         // Nearly all bytes are in the first 200 of 800 entries.
-        let mut journal = MemoryJournal::default();
+        let mut wal = MemoryWal::default();
         for index in 1..=800 {
             let body = Bytes::from(vec![0; if index <= 200 { 10_000 } else { 0 }]);
             let record = LogRecord {
@@ -270,18 +270,18 @@ mod tests {
                 body,
                 at: Instant::ZERO,
             };
-            journal.put_record(index, (&record).into());
+            wal.put_record(index, (&record).into());
         }
 
-        let mut wal = Wal::new(journal.terms(), Some(checkpoint(800)));
-        wal.measure_retained(journal.terms(), &journal);
-        assert_eq!(wal.compact(LogIndex::MAX), None);
-        assert_eq!(save(&mut wal, 810, 500_000), Some(100));
+        let mut tracker = WalTracker::new(wal.terms(), Some(checkpoint(800)));
+        tracker.measure_retained(wal.terms(), &wal);
+        assert_eq!(tracker.compact(LogIndex::MAX), None);
+        assert_eq!(save(&mut tracker, 810, 500_000), Some(100));
     }
 
     #[test]
     fn a_received_snapshot_releases_the_entries_of_earlier_checkpoints() {
-        let mut wal = Wal::default();
+        let mut wal = WalTracker::default();
         wal.add_point(SnapshotInfo {
             id: 7,
             ..checkpoint(50)

@@ -103,7 +103,7 @@ impl Counts {
     fn of(counters: &Counters) -> Self {
         let refused = counters.requests_refused_full
             + counters.requests_refused_waited_too_long
-            + counters.requests_refused_given_up;
+            + counters.requests_refused_abandoned;
         Self {
             received: counters.requests_received + counters.direct_reads_received,
             slowed: counters.requests_marked + refused,
@@ -162,9 +162,9 @@ impl Load {
     }
 
     /// Records a datagram's wait in the socket. If `is_load`, it also counts towards
-    /// [`Self::stated`].
+    /// [`Self::reported`].
     #[inline]
-    pub(crate) fn note_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
+    pub(crate) fn record_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);
         if is_load {
             // The first datagram of a batch only waited for this thread to wake up.
@@ -180,11 +180,11 @@ impl Load {
 
     /// Returns the load to report to clients: the geometric mean of recent socket waits, which one
     /// long pause hardly changes.
-    pub(crate) fn stated(&self) -> Mark {
+    pub(crate) fn reported(&self) -> Mark {
         Mark::from_bits((self.marks / MARKS_OVER) as u8)
     }
 
-    pub(crate) fn note_applied(&mut self, at: Instant, index: LogIndex) {
+    pub(crate) fn record_applied(&mut self, at: Instant, index: LogIndex) {
         self.service.leave(at, index);
         self.stalled_since = None;
     }
@@ -195,7 +195,7 @@ impl Load {
     }
 
     /// Adds our disk and service waits to a heartbeat reply.
-    pub(crate) fn state_waits(&self, ack: &mut AppendAck) {
+    pub(crate) fn report_waits(&self, ack: &mut AppendAck) {
         ack.disk_wait_us = self.waits.disk_us;
         ack.service_wait_us = micros(self.service_wait);
     }
@@ -454,7 +454,7 @@ mod tests {
             for millis in [200, 1, 1, 2] {
                 load.disk.waits.add(Duration::from_millis(millis));
             }
-            load.note_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
+            load.record_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
             let progress = Progress {
                 last: 0,
                 dispatched: 0,
@@ -504,7 +504,7 @@ mod tests {
             "idle time is no stall"
         );
         assert_eq!(stalled_ms(&mut load, 9400, 9, 5, 0), 400);
-        load.note_applied(at(9500), 6);
+        load.record_applied(at(9500), 6);
         assert_eq!(stalled_ms(&mut load, 9500, 9, 6, 0), 0);
         assert_eq!(stalled_ms(&mut load, 9700, 9, 6, 0), 200);
     }

@@ -36,7 +36,7 @@ use crate::node::peers::Peers;
 use crate::node::replica::Replica;
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
-use crate::requests::fetcher::{Missing, slowness};
+use crate::requests::fetcher::{Missing, timeout_factor};
 use crate::requests::repliers::QUEUE_MIN;
 
 /// Maximum number of log gaps reported again after a heartbeat.
@@ -146,7 +146,7 @@ impl Follower {
         Self {
             config: Arc::clone(config),
             fingerprint: config.service.own().fingerprint(),
-            pending: PendingAppends::new(config.limits.held),
+            pending: PendingAppends::new(config.limits.pending_appends),
             behind: None,
             term: InTerm::default(),
         }
@@ -198,7 +198,7 @@ impl Follower {
     }
 
     /// Schedules an acknowledgement for the receipt of a catch-up Append, unless the log is full.
-    pub(crate) fn note_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
+    pub(crate) fn record_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
         if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
             self.term.arrived = self.term.arrived.max(append.last());
             self.term.ack_due = true;
@@ -275,9 +275,9 @@ impl Follower {
                 let head = &item.entry.request;
                 body_bytes += head.body_len as usize;
                 if bodies.has(&head.identity, log) {
-                    bodies.note_named(&head.identity);
+                    bodies.mark_referenced(&head.identity);
                 } else {
-                    bodies.note_missing(cx.now, Missing::of_entry(head, index), cx.out);
+                    bodies.schedule_fetch(cx.now, Missing::from_entry(head, index), cx.out);
                 }
             }
 
@@ -396,7 +396,7 @@ impl Follower {
             .iter()
             .zip(prev + 1..)
             .filter(|(item, index)| !has_body(item, *index, cx.raft, bodies))
-            .map(|(item, index)| Missing::of_entry(&item.entry.request, index))
+            .map(|(item, index)| Missing::from_entry(&item.entry.request, index))
             .collect();
 
         // If this body expired or its fetch was abandoned since the last search, others probably
@@ -409,10 +409,10 @@ impl Follower {
         }
 
         for body in missing {
-            bodies.note_missing(cx.now, body, cx.out);
+            bodies.schedule_fetch(cx.now, body, cx.out);
         }
         for item in rest {
-            bodies.note_named(&item.entry.request.identity);
+            bodies.mark_referenced(&item.entry.request.identity);
         }
 
         self.hold(cx.now, cx.raft.term(), rest_of(append, available), cx.out);
@@ -449,7 +449,7 @@ impl Follower {
             commit = agg_commit.commit;
             self.term.unproved = None;
         }
-        self.take_notice(commit, replica);
+        self.apply_notice(commit, replica);
     }
 
     /// Truncates an Append before the entry that removes this node.
@@ -518,7 +518,7 @@ impl Follower {
     }
 
     pub(crate) fn queues(&self) -> [Queue; 3] {
-        let limits = &self.config.limits.held;
+        let limits = &self.config.limits.pending_appends;
         [
             Queue::new("pending Appends", self.pending.len(), limits.count_max),
             Queue::new(
@@ -574,7 +574,7 @@ impl Follower {
         replica: &mut Replica,
     ) {
         self.term.heard_group |= !heartbeat.is_copy;
-        self.take_notice(heartbeat.commit, replica);
+        self.apply_notice(heartbeat.commit, replica);
 
         let raft = replica.raft();
         self.check_lag(now, heartbeat.last, raft);
@@ -598,7 +598,7 @@ impl Follower {
         // A notice only describes the log of its own term. Dropping it is harmless, because the
         // next Append or heartbeat repeats the commit index.
         if is_current_term && is_from_leader {
-            self.take_notice(commit, replica);
+            self.apply_notice(commit, replica);
         } else {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
         }
@@ -609,7 +609,7 @@ impl Follower {
     ///
     /// The rest commits when the missing entries arrive. See
     /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
-    pub(crate) fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
+    pub(crate) fn apply_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term.notice = self.term.notice.max(commit);
         replica.commit_by_notice(self.term.notice);
     }
@@ -680,7 +680,7 @@ impl Follower {
 
         out.counters_mut().agg_commits_received += 1;
         if self.is_proved(commit, replica.raft(), peers) {
-            self.take_notice(commit.commit, replica);
+            self.apply_notice(commit.commit, replica);
         } else {
             out.counters_mut().agg_commit_indexes_ignored_unproved += 1;
             self.term.unproved = Some(commit.clone());
@@ -730,12 +730,12 @@ impl Follower {
 
 /// Acknowledgements and ForwardIds.
 impl Follower {
-    pub(crate) fn owe_ack(&mut self) {
+    pub(crate) fn schedule_ack(&mut self) {
         self.term.ack_due = true;
     }
 
     /// Schedules an acknowledgement that also answers a heartbeat.
-    pub(crate) fn owe_heartbeat_ack(&mut self) {
+    pub(crate) fn schedule_heartbeat_ack(&mut self) {
         self.term.ack_due = true;
         self.term.heartbeat_ack_due = true;
     }
@@ -745,7 +745,7 @@ impl Follower {
     /// The leader bounds each replier's queue and learns of replies only from acknowledgements, so
     /// one is due as soon as a quarter of the smallest bound is unreported. Smaller counts are
     /// reported after a delay, to avoid doubling the traffic.
-    pub(crate) fn note_replies(&mut self, now: Instant, count: usize) {
+    pub(crate) fn record_replies(&mut self, now: Instant, count: usize) {
         let term = &mut self.term;
         term.unreported += count;
         if term.unreported > 0 {
@@ -769,7 +769,7 @@ impl Follower {
     }
 
     /// Cancels all pending acknowledgements and gap reports.
-    pub(crate) fn forget_reports(&mut self) {
+    pub(crate) fn cancel_reports(&mut self) {
         let term = &mut self.term;
         term.ack_due = false;
         term.heartbeat_ack_due = false;
@@ -781,7 +781,7 @@ impl Follower {
     }
 
     /// If an acknowledgement is due, returns the log gaps (possibly none) to report with it.
-    pub(crate) fn take_due(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
+    pub(crate) fn poll_ack(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
         let is_report_due = self.report_at().is_some_and(|at| cx.now >= at);
         let gaps = self.due_gaps(cx.now, cx.raft);
         if !self.term.ack_due && !is_report_due && gaps.is_empty() {
@@ -794,7 +794,7 @@ impl Follower {
             || guard!("ack-by-stale-store", peers.stale_store().is_some())
         {
             // The next leader rebuilds the replier queues from its log.
-            self.forget_reports();
+            self.cancel_reports();
             return None;
         }
 
@@ -1003,11 +1003,11 @@ impl Follower {
     }
 
     /// Marks this follower as lagging, which keeps the requests arriving now out of ForwardIds.
-    pub(crate) fn note_behind(&mut self, now: Instant) {
+    pub(crate) fn mark_lagging(&mut self, now: Instant) {
         self.behind = Some(now);
     }
 
-    pub(crate) fn was_just_behind(&self, now: Instant) -> bool {
+    pub(crate) fn was_recently_lagging(&self, now: Instant) -> bool {
         self.behind
             .is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
@@ -1017,7 +1017,7 @@ impl Follower {
         // The leader recognizes duplicates among at least twice this many of its newest entries.
         let lag_max = self.config.limits.retention.requests_min as u64 / 2;
         if leader_last > raft.log().last() + lag_max {
-            self.note_behind(now);
+            self.mark_lagging(now);
         }
     }
 
@@ -1047,7 +1047,7 @@ impl Follower {
         }
 
         // The leader no longer recognizes the requests in the entries we missed.
-        self.note_behind(cx.now);
+        self.mark_lagging(cx.now);
         true
     }
 
@@ -1094,7 +1094,7 @@ impl Follower {
 
         // Once a request is too old to be ordered, a retransmission replaces it and restarts the
         // wait.
-        let wait = |len| (delay * slowness(len)).min(self.config.timing.order_age_max / 2);
+        let wait = |len| (delay * timeout_factor(len)).min(self.config.timing.order_age_max / 2);
         let was_lagging = |at| self.behind.is_some_and(|behind| at <= behind + delay);
         let identities: Vec<_> = bodies
             .unordered()
@@ -1306,11 +1306,11 @@ mod tests {
             let (mut parts, mut follower) = following(configure);
             deliver(&mut parts, &mut follower, append(0, blanks(1)));
             parts.sent();
-            follower.owe_ack();
+            follower.schedule_ack();
 
             let time = Timekeeper::new(&parts.config);
             let cx = context!(parts, START);
-            if let Some(gaps) = follower.take_due(&parts.peers, cx) {
+            if let Some(gaps) = follower.poll_ack(&parts.peers, cx) {
                 let ack = follower.make_ack(&parts.replica, &parts.execution, &time, cx);
                 follower.acknowledge(ack, gaps, &parts.peers, cx);
             }
@@ -1532,7 +1532,7 @@ mod tests {
     #[test]
     fn an_agg_commit_is_ignored_during_joint_consensus() {
         let joint = group().without(NodeId(3)).unwrap();
-        let settled = joint.settled().unwrap();
+        let settled = joint.leave_joint().unwrap();
         for (membership, commit) in [(joint, 0), (settled, 1)] {
             let (mut parts, mut follower) = following(|_| {});
             deliver(
@@ -1561,7 +1561,7 @@ mod tests {
     #[test]
     fn acknowledgements_bypass_the_aggregator_during_joint_consensus() {
         let joint = group().without(NodeId(3)).unwrap();
-        let settled = joint.settled().unwrap();
+        let settled = joint.leave_joint().unwrap();
         for (membership, receiver) in [(joint, To::Member(2)), (settled, To::Aggregator)] {
             let (mut parts, mut follower) = following(|config| {
                 config.mode = Mode::HovercraftPlusPlus;
@@ -1595,7 +1595,7 @@ mod tests {
             let (mut parts, mut follower) = following(|_| {});
             parts.insert_request(1);
             if is_late {
-                follower.note_behind(START);
+                follower.mark_lagging(START);
             }
             follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
             assert_eq!(parts.sent().len(), forward_ids, "{millis} {is_late}");
@@ -1635,7 +1635,7 @@ mod tests {
             if is_retransmitted {
                 parts
                     .bodies
-                    .recognise(&request(1).0, context!(parts, at(10)));
+                    .check_duplicate(&request(1).0, context!(parts, at(10)));
             }
 
             follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));

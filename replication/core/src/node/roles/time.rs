@@ -252,7 +252,7 @@ impl Timekeeper {
     }
 
     /// Records the log time reported by the leader of `term`.
-    pub(crate) fn follow(&mut self, now: Instant, term: Term, time: Instant) {
+    pub(crate) fn record_leader_time(&mut self, now: Instant, term: Term, time: Instant) {
         self.heard = Some(LeaderTime {
             term,
             time,
@@ -263,7 +263,7 @@ impl Timekeeper {
     /// Resets the state on becoming leader, and returns the log time to continue from.
     ///
     /// The last entry of `log` must be the first of the new term.
-    pub(crate) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
+    pub(crate) fn become_leader(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         self.is_checked = false;
         self.proposed = None;
@@ -299,7 +299,7 @@ impl Timekeeper {
 
     /// Clears the leader's state. `time` is its final log time.
     pub(crate) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
-        self.follow(now, term, time);
+        self.record_leader_time(now, term, time);
         self.waiting = Waiting::default();
         self.wake = None;
         self.refusing_since = None;
@@ -308,7 +308,7 @@ impl Timekeeper {
 
     /// Schedules a probe of all clients once `last` is applied, because a failed node may not have
     /// sent its events up to there.
-    pub(crate) fn note_failure(&mut self, last: LogIndex) {
+    pub(crate) fn on_node_failure(&mut self, last: LogIndex) {
         self.probe_all_after = Some(last);
     }
 
@@ -433,7 +433,7 @@ impl Timekeeper {
 
     /// The initial log time and time of day for a new, restored or recovered cluster. Returns
     /// `None` while more clock readings are needed.
-    pub(crate) fn time_of_founding(
+    pub(crate) fn initial_time(
         &self,
         now: Instant,
         leader: &Leader,
@@ -496,7 +496,7 @@ impl Timekeeper {
         let timeline = raft
             .settings()
             .timeline
-            .ahead_of(token_index, readings.median())?;
+            .with_raised_lead(token_index, readings.median())?;
         Some(Settings {
             timeline,
             ..raft.settings().clone()
@@ -639,7 +639,7 @@ impl Timekeeper {
     ///
     /// A follower forwards the request if it was retransmitted or unicast, because the client's
     /// multicast may not be reaching the leader.
-    pub(crate) fn take_update(
+    pub(crate) fn handle_update(
         &mut self,
         via: Via,
         head: RequestHead,
@@ -826,7 +826,7 @@ impl Timekeeper {
 /// `unreplicated` mode, in which log time is simply this node's own clock.
 impl Timekeeper {
     /// Fires due timers and probes clients with unacknowledged events.
-    pub(crate) fn keep_up_alone(
+    pub(crate) fn poll_unreplicated(
         &mut self,
         now: Instant,
         execution: &mut Execution,
@@ -837,7 +837,7 @@ impl Timekeeper {
 
         // If a request or tick entry is in progress, wait for the applier's next report.
         if due <= now && execution.dispatched() == execution.applied() {
-            self.execute_alone(now, &TickEntry::default(), execution, out);
+            self.execute_unreplicated(now, &TickEntry::default(), execution, out);
         }
 
         self.is_overdue = due <= now;
@@ -855,7 +855,7 @@ impl Timekeeper {
 
     /// Corrects the service's time of day if it differs from this node's wall clock.
     #[inline]
-    pub(crate) fn set_time_alone(
+    pub(crate) fn sync_time_unreplicated(
         &mut self,
         now: Instant,
         execution: &mut Execution,
@@ -863,12 +863,12 @@ impl Timekeeper {
     ) {
         let own = Reading::new(self.own.encode(now), now);
         if !own.confirms(self.agreed()) {
-            self.correct_time_alone(now, own, execution, out);
+            self.correct_time_unreplicated(now, own, execution, out);
         }
     }
 
     #[cold]
-    fn correct_time_alone(
+    fn correct_time_unreplicated(
         &mut self,
         now: Instant,
         own: Reading,
@@ -883,12 +883,12 @@ impl Timekeeper {
 
         if self.correction.is_some() {
             let tick_entry = self.build_tick_entry(now, now);
-            self.execute_alone(now, &tick_entry, execution, out);
+            self.execute_unreplicated(now, &tick_entry, execution, out);
         }
     }
 
     /// Executes a session update immediately, or retransmits the events missing from a SACK.
-    pub(crate) fn update_alone(
+    pub(crate) fn handle_update_unreplicated(
         &self,
         now: Instant,
         head: &RequestHead,
@@ -902,14 +902,14 @@ impl Timekeeper {
                     updates: vec![update],
                     ..TickEntry::default()
                 };
-                self.execute_alone(now, &tick_entry, execution, out);
+                self.execute_unreplicated(now, &tick_entry, execution, out);
             }
             Some((_, SessionRequest::Sack(work))) => Self::retransmit(work, out),
             None => {}
         }
     }
 
-    fn execute_alone(
+    fn execute_unreplicated(
         &self,
         now: Instant,
         tick_entry: &TickEntry,
@@ -918,7 +918,7 @@ impl Timekeeper {
     ) {
         let body = tick_entry.emit();
         let entry = Entry::tick(self.config.me.node(), body.len(), now);
-        execution.dispatch_alone(now, Arrival::at(now), entry, body, out);
+        execution.dispatch_unreplicated(now, Arrival::at(now), entry, body, out);
     }
 }
 
@@ -948,7 +948,7 @@ mod tests {
             body_len: 9,
             ..request(0).0
         };
-        time.take_update(via, head, vec![0; 9].into(), context!(parts, START));
+        time.handle_update(via, head, vec![0; 9].into(), context!(parts, START));
     }
 
     /// The tick entry that the leader produces at `millis`, if any.
@@ -972,8 +972,8 @@ mod tests {
     fn log_time_continues_from_the_last_heartbeat_by_at_most_a_second() {
         let (parts, _) = Parts::elected(|_| {});
         let mut time = Timekeeper::new(&parts.config);
-        time.follow(START, 0, at(5000));
-        let begin = |millis| time.begin_to_lead(at(millis), parts.replica.raft().log(), 0);
+        time.record_leader_time(START, 0, at(5000));
+        let begin = |millis| time.become_leader(at(millis), parts.replica.raft().log(), 0);
         assert_eq!([300, 1000, 1001].map(begin), [5300, 6000, 6000].map(at));
     }
 

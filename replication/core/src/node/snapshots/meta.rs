@@ -217,7 +217,7 @@ pub fn for_new_group(
     let known_in = meta.known_in;
 
     let hash = mix(&[mix_bytes(&meta.emit()), mix_bytes(&membership.emit())]);
-    let cluster = ClusterId::of_origin((hash >> 32) as u32);
+    let cluster = ClusterId::from_origin((hash >> 32) as u32);
 
     let settings = Settings {
         cluster,

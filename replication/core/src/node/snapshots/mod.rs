@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`Snapshots`] | when to save or export the state, and which chunks to serve |
 //! | [`Catalog`] | which saved states to keep |
-//! | [`Wal`] | which entries the WAL may drop, and when its size pauses execution |
+//! | [`WalTracker`] | which entries the WAL may drop, and when its size pauses execution |
 //! | [`Pacer`] | when unsaved changes pause execution |
 //! | [`Disk`] | what fits on the disk |
 //! | [`Transfer`] | how this node fetches a snapshot |
@@ -42,7 +42,7 @@ use crate::message::{Hold, Message, SnapshotChunk, SnapshotFetch, SnapshotMissin
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{AdminRequest, Outbox};
-use crate::node::replica::wal::{Growth, Wal};
+use crate::node::replica::wal::{Growth, WalTracker};
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::snapshot::{Chunk, Reader, SnapshotInfo, SnapshotStoreWork, SnapshotWanted};
@@ -70,7 +70,7 @@ pub(super) struct Snapshots {
     /// The running export. It reads all tables, so later checkpoints can't wait for it.
     export: Option<Progress>,
     catalog: Catalog,
-    wal: Wal,
+    wal: WalTracker,
     pacer: Pacer,
     disk: Disk,
     is_execution_paused: bool,
@@ -116,7 +116,7 @@ impl Snapshots {
             wanted: BTreeSet::new(),
             export: None,
             catalog,
-            wal: Wal::default(),
+            wal: WalTracker::default(),
             pacer: Pacer::new(now, checkpoint_limits.after_bytes as u64),
             disk: Disk::default(),
             is_execution_paused: false,
@@ -125,7 +125,7 @@ impl Snapshots {
     }
 
     /// Enables saving once the log is complete.
-    pub(super) fn resume(&mut self, wal: Wal) {
+    pub(super) fn resume(&mut self, wal: WalTracker) {
         self.state = State::Idle;
         self.wal = wal;
     }
@@ -543,7 +543,7 @@ impl Snapshots {
 /// The WAL.
 impl Snapshots {
     #[inline]
-    pub(super) fn wal_mut(&mut self) -> &mut Wal {
+    pub(super) fn wal_mut(&mut self) -> &mut WalTracker {
         &mut self.wal
     }
 
@@ -582,7 +582,7 @@ impl Snapshots {
 
     /// Arranges for a saved state to replace the damaged WAL up to `last`. Returns `true` if the
     /// caller must start a new segment, or `false` if that's already in progress.
-    pub(super) fn handle_damaged_journal(
+    pub(super) fn handle_damaged_wal(
         &mut self,
         last: LogIndex,
         error: &StorageError,
@@ -688,7 +688,7 @@ impl Snapshots {
                 "disk space is below the reserve, so this node drops the log and the snapshots \
                  that it kept for a transfer or a backup. Free some space or enlarge the disk"
             );
-            out.counters_mut().holds_given_up += 1;
+            out.counters_mut().holds_abandoned += 1;
             let until = now + self.config.limits.snapshots.retry_after;
             self.disk.refuse(missing_bytes, until);
         }

@@ -63,7 +63,7 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
         term: 1,
         meta: Bytes::new(),
     };
-    let event = crate::snapshot::keep(
+    let event = crate::snapshot::save_snapshot(
         &mut MemorySnapshotStore::new(),
         &wanted,
         Box::new(Unwritable),
@@ -202,7 +202,7 @@ fn an_export_that_is_cancelled_below_the_reserve_does_not_restart_by_itself() {
 #[test]
 fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
     let mut parts = executed(4);
-    parts.snapshots.resume(Wal::default());
+    parts.snapshots.resume(WalTracker::default());
     parts.snapshots.keep(START, INFO);
     parts.snapshots.want(4);
     for missing in [1, 0] {

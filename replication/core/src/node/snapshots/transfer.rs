@@ -346,7 +346,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    pub(crate) fn handle_no_room(
+    pub(crate) fn handle_out_of_space(
         &mut self,
         now: Instant,
         info: SnapshotInfo,
@@ -392,7 +392,7 @@ impl Transfer {
     }
 
     /// Returns the shortfall in bytes for the snapshot that we need.
-    pub(crate) fn missing_room(&self, disk: &Disk) -> u64 {
+    pub(crate) fn missing_space(&self, disk: &Disk) -> u64 {
         self.receiver
             .as_ref()
             .and_then(|receiver| receiver.needed_space)
@@ -409,7 +409,7 @@ impl Transfer {
     ) -> Option<Hold> {
         let now = cx.now;
         let commit = cx.raft.commit();
-        let missing = self.missing_room(disk);
+        let missing = self.missing_space(disk);
 
         self.catching_up
             .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
@@ -576,7 +576,7 @@ impl Transfer {
         }
 
         let window = ChunkWindow::new(self.config.limits.snapshots.chunks_in_flight_max);
-        let count = window.room() as u32;
+        let count = window.available() as u32;
         let Some(receiver) = &mut self.receiver else {
             return;
         };
@@ -627,7 +627,7 @@ impl Transfer {
             chunks.max
         };
         let free_slots = chunks_max.saturating_sub(chunks.in_flight());
-        let numbers = chunks.take(chunks.window.room().min(free_slots));
+        let numbers = chunks.take(chunks.window.available().min(free_slots));
         if numbers.is_empty() {
             return;
         }
@@ -935,9 +935,9 @@ impl Chunks {
     /// was retransmitted, these chunks give no round-trip sample.
     fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
-        let next = info.chunks().min(window.room() as u64);
+        let next = info.chunks().min(window.available() as u64);
         if has_retransmitted {
-            window.note_asked_earlier(next);
+            window.mark_requested_below(next);
         }
         for number in 0..next {
             window.ask(asked_at, number);
@@ -1011,7 +1011,7 @@ fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Program;
+    use crate::config::BuildInfo;
     use crate::message::StateHash;
     use crate::node::context::context;
     use crate::node::fixture::*;
@@ -1148,7 +1148,7 @@ mod tests {
         for (build, starts) in [(1, true), (2, false)] {
             let mut parts = Parts::following(|config| config.build = 1);
             parts.extend(blanks(2));
-            let program = Program {
+            let program = BuildInfo {
                 build,
                 ..parts.config.program()
             };
@@ -1229,7 +1229,7 @@ mod tests {
     fn a_source_whose_chunks_are_another_snapshot_is_left() {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
-        transfer.handle_not_sealed(Sealed::Another, &parts.execution, context!(parts, START));
+        transfer.handle_not_sealed(Sealed::Invalid, &parts.execution, context!(parts, START));
         assert!(matches!(
             parts.sent()[..],
             [(

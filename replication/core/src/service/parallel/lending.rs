@@ -20,7 +20,7 @@ pub trait Partitions {
 
     /// Whether every operation in a bundle costs less than `limit`.
     #[doc(hidden)]
-    fn are_shorter(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
+    fn all_cheaper_than(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
 
     /// Returns the partitions that a request needs, or `None` if it can't run on a worker because
     /// it has an idempotency key or is unknown to the active version.
@@ -45,7 +45,7 @@ pub trait Partitions {
 
     /// Updates the partition's wake-up after a worker has completed a write and returned the loan.
     #[doc(hidden)]
-    fn follow_timers(&mut self, partition: u64, wakeups: &mut Timers);
+    fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers);
 
     /// Returns when the partition's next timer is due. It must not be lent to a write.
     #[doc(hidden)]
@@ -138,7 +138,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         Kind::cost(request)
     }
 
-    fn are_shorter(&self, body: &[u8], mut items: Items<'_>, limit: Duration) -> bool {
+    fn all_cheaper_than(&self, body: &[u8], mut items: Items<'_>, limit: Duration) -> bool {
         items.all(|item| Kind::cost(&body[item.body]) < limit)
     }
 
@@ -182,8 +182,8 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         self.parts.join(loan.parts);
     }
 
-    fn follow_timers(&mut self, partition: u64, wakeups: &mut Timers) {
-        wakeups.follow(partition, self.next_timer(partition));
+    fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers) {
+        wakeups.set_wakeup(partition, self.next_timer(partition));
         self.update_across(partition);
     }
 

@@ -251,7 +251,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.with_partitions().next()?;
         timers.cancel(id);
-        wakeups.follow(number, timers.next());
+        wakeups.set_wakeup(number, timers.next());
         self.update_across(number);
         Some((id, PartitionSet(partitions)))
     }
@@ -259,7 +259,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Refreshes the partition's entry in `across`.
     fn update_across(&mut self, number: u64) {
         let next = self.parts.partition(number).timers.next_across();
-        self.across.follow(number, next);
+        self.across.set_wakeup(number, next);
     }
 
     fn collect_metrics(&self, collect: fn(&S, &mut Metrics), metrics: &mut Metrics) {
@@ -303,7 +303,7 @@ fn with_timers<E, R>(
     std::mem::swap(timers, context.timers_mut());
 
     if timers.next() != context.timers_mut().get(number) {
-        context.timers_mut().follow(number, timers.next());
+        context.timers_mut().set_wakeup(number, timers.next());
     }
     result
 }

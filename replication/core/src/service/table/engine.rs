@@ -51,7 +51,7 @@ pub trait Engine: Debug + Send + Sync {
     ) -> Result<(), StorageError>;
 
     /// Verifies the checksums of the next
-    /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on disk, bypassing all
+    /// [`SCRUB_STEP_BYTES`](crate::storage::wal::SCRUB_STEP_BYTES) on disk, bypassing all
     /// caches. Returns whether this completed a full pass.
     fn scrub(&self) -> Result<bool, StorageError>;
 

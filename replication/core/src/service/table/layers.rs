@@ -392,7 +392,7 @@ impl Layers {
     }
 
     /// Like [`copy`](Self::copy), but always shares the top layer too, so that
-    /// [`settle`](Self::settle) can recognize it.
+    /// [`rebase`](Self::rebase) can recognize it.
     pub(crate) fn share(&self) -> Self {
         Self {
             layers: self.layers.clone(),
@@ -431,7 +431,7 @@ impl Layers {
     }
 
     /// Replaces the layers shared with `saved` by `base`, which now stores its contents.
-    pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
+    pub(crate) fn rebase(&mut self, saved: &Self, base: Base) {
         let is_saved =
             |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
         self.layers

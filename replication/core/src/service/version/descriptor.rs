@@ -173,7 +173,7 @@ impl Descriptor {
     /// Returns a warning if this version adds a field to the state of `older` that isn't known to
     /// have a default.
     #[doc(hidden)]
-    pub fn doubt(&self, older: &Self) -> Option<String> {
+    pub fn default_warning(&self, older: &Self) -> Option<String> {
         if self.migrates(older.version) {
             return None;
         }

@@ -250,10 +250,13 @@ fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
     }
     assert!(
         descriptor::<Doubtful>()
-            .doubt(&descriptor::<V1>())
+            .default_warning(&descriptor::<V1>())
             .is_some_and(|doubt| doubt.contains("Doubtful::writes"))
     );
-    assert_eq!(descriptor::<V2>().doubt(&descriptor::<V1>()), None);
+    assert_eq!(
+        descriptor::<V2>().default_warning(&descriptor::<V1>()),
+        None
+    );
 }
 
 #[test]

@@ -691,7 +691,7 @@ fn tables_that_are_not_the_announced_ones_leave_no_file() {
         }
         assert_eq!(
             (snapshot_store.seal(), to.list()),
-            (Ok(Sealed::Another), Ok(Vec::new()))
+            (Ok(Sealed::Invalid), Ok(Vec::new()))
         );
     }
 }
@@ -719,7 +719,7 @@ fn a_trial_without_pairs_compares_their_hash() {
             Holder::default().into_state_machine(),
             ApplierConfig::new(NodeId(1)),
         );
-        applier.without_pairs().restore(&mut snapshot)
+        applier.without_rows().restore(&mut snapshot)
     };
     restore(&snapshot).unwrap();
     snapshot[100_000] ^= 1;
@@ -730,7 +730,7 @@ fn a_trial_without_pairs_compares_their_hash() {
 }
 
 #[test]
-fn the_file_of_another_journal_is_not_used() {
+fn the_file_of_another_wal_is_not_used() {
     let disk = Disk::default();
     Replica::start(&disk, Holder::default()).checkpoint();
     let has_checkpoint = |owner| {

@@ -41,7 +41,7 @@ struct Place(PathBuf);
 
 impl Place {
     fn new() -> Self {
-        Self(std::env::temp_dir().join(format!("hovercraft-tables-{:016x}", entropy::draw())))
+        Self(std::env::temp_dir().join(format!("hovercraft-tables-{:016x}", entropy::random_u64())))
     }
 
     fn open(&self, is_read_only: bool) -> Result<Lsm, StorageError> {
@@ -312,7 +312,7 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut commits = lines.filter(|line| line.as_ref().unwrap().contains("committed"));
         rounds += commits.by_ref().take(1 + kill % 4).count() as u64;
-        thread::park_timeout(Duration::from_micros(entropy::draw() % 5000));
+        thread::park_timeout(Duration::from_micros(entropy::random_u64() % 5000));
         child.kill().and_then(|()| child.wait()).unwrap();
         rounds += commits.count() as u64;
 

@@ -18,7 +18,7 @@ use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
 use hovercraft_core::service::{Machine, UnixTime, Versions};
-use hovercraft_core::storage::{Identity, Journal, MemoryJournal};
+use hovercraft_core::storage::{Identity, MemoryWal, Wal};
 use hovercraft_platform::entropy;
 use hovercraft_platform::machine::uptime;
 use hovercraft_platform::process::build_id;
@@ -102,11 +102,11 @@ impl Group {
 
         // The core and the applier send feedback to gateways independently, so each gets its own
         // epoch.
-        let feedback_epoch = entropy::draw();
-        let cluster_seed = entropy::draw();
+        let feedback_epoch = entropy::random_u64();
+        let cluster_seed = entropy::random_u64();
         // Without a log, nothing else assigns a cluster id.
         let cluster = if config.mode == Mode::Unreplicated {
-            cluster.drawn(cluster_seed)
+            cluster.complete_with(cluster_seed)
         } else {
             cluster
         };
@@ -149,9 +149,9 @@ impl Group {
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
 
         let resignation = node_config.timing.election_min();
-        let records: &mut dyn Journal = match &mut durable {
-            Some(durable) => &mut durable.journal,
-            None => &mut MemoryJournal::default(),
+        let records: &mut dyn Wal = match &mut durable {
+            Some(durable) => &mut durable.wal,
+            None => &mut MemoryWal::default(),
         };
         let mut node = Node::restart(
             clock.now(),
@@ -281,7 +281,7 @@ impl Group {
 
         self.stale_store.follow(&self.node);
         for PeerProcess { member, boot_id } in ended {
-            self.node.handle_peer_gone(now, member, boot_id);
+            self.node.handle_peer_exit(now, member, boot_id);
         }
     }
 
@@ -515,7 +515,7 @@ impl Group {
     }
 
     fn follow_network(&mut self, now: Instant, process: &mut Process) {
-        let misses_a_member = self.node.misses_a_member(now);
+        let misses_a_member = self.node.has_unreachable_member(now);
         let changes = process.take_network_changes(
             now,
             self.node.me(),

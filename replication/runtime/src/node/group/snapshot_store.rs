@@ -21,10 +21,10 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
     MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
-    SnapshotStoreWork, SnapshotWanted, keep,
+    SnapshotStoreWork, SnapshotWanted, save_snapshot,
 };
-use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
-use hovercraft_core::table::carry_out;
+use hovercraft_core::storage::{MemoryWal, StorageError, Wal};
+use hovercraft_core::table::execute_work;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
@@ -117,9 +117,7 @@ impl SnapshotThread {
     ) -> io::Result<Self> {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
-        let (journal, tables) = durable
-            .map(|durable| (durable.journal, durable.tables))
-            .unzip();
+        let (wal, tables) = durable.map(|durable| (durable.wal, durable.tables)).unzip();
         let (checkpoints, to_save) = unbounded();
         let handle = SnapshotStoreHandle {
             jobs,
@@ -133,7 +131,7 @@ impl SnapshotThread {
         let thread = handle.spawn(
             format!("{node}-snapshots"),
             snapshot_store,
-            MemoryJournal::default(),
+            MemoryWal::default(),
             to_do,
         )?;
         let mut spawned = Self {
@@ -145,13 +143,11 @@ impl SnapshotThread {
             saver: None,
         };
 
-        if let Some(journal) = journal {
+        if let Some(wal) = wal {
             let (jobs, to_do) = unbounded();
             let name = format!("{node}-reader");
             let no_snapshot_store = Box::new(MemorySnapshotStore::new());
-            let thread = spawned
-                .handle
-                .spawn(name, no_snapshot_store, journal, to_do)?;
+            let thread = spawned.handle.spawn(name, no_snapshot_store, wal, to_do)?;
             spawned.reader = Some(WalReader { thread, jobs });
 
             let name = format!("{node}-checkpoint");
@@ -159,7 +155,7 @@ impl SnapshotThread {
             spawned.saver = Some(spawned.handle.spawn(
                 name,
                 no_snapshot_store,
-                MemoryJournal::default(),
+                MemoryWal::default(),
                 to_save,
             )?);
         }
@@ -173,7 +169,7 @@ impl SnapshotThread {
     pub(super) fn push(&self, work: SnapshotStoreWork) {
         let reads_wal = matches!(
             work,
-            SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal
+            SnapshotStoreWork::ReadWal { .. } | SnapshotStoreWork::ScrubWal
         );
         match &self.reader {
             Some(reader) if reads_wal => self.handle.push_to(&reader.jobs, Job::Work(work)),
@@ -353,13 +349,13 @@ impl SnapshotStoreHandle {
         &self,
         name: String,
         snapshot_store: Box<dyn SnapshotStore>,
-        mut journal: impl Journal + 'static,
+        mut wal: impl Wal + 'static,
         jobs: Receiver<Job>,
     ) -> io::Result<JoinHandle<()>> {
         let handle = self.clone();
         let work = move || {
             handle.shared.failure.watch(&handle.waker, || {
-                run_jobs(snapshot_store, &mut journal, &jobs, &handle)
+                run_jobs(snapshot_store, &mut wal, &jobs, &handle)
             })
         };
         crate::node::service_thread(name).spawn(work)
@@ -383,7 +379,7 @@ impl SnapshotStoreHandle {
 
 fn run_jobs(
     mut snapshot_store: Box<dyn SnapshotStore>,
-    journal: &mut dyn Journal,
+    wal: &mut dyn Wal,
     jobs: &Receiver<Job>,
     handle: &SnapshotStoreHandle,
 ) -> Result<(), StorageError> {
@@ -400,9 +396,10 @@ fn run_jobs(
                     view,
                     handle: handle.clone(),
                 };
-                with_low_priority(|| keep(&mut *snapshot_store, &wanted, Box::new(view))).map(Some)
+                with_low_priority(|| save_snapshot(&mut *snapshot_store, &wanted, Box::new(view)))
+                    .map(Some)
             }
-            Job::Work(work) => carry_out(&mut *snapshot_store, (journal, store), work),
+            Job::Work(work) => execute_work(&mut *snapshot_store, (wal, store), work),
             Job::Save(wanted, frozen) => frozen.save(durable(), &wanted).map(Some),
             Job::Open(info, give) if handle.is_in_store(&info) => {
                 give(Opened {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
-use hovercraft_platform::thread::run_soon;
+use hovercraft_platform::thread::minimize_wake_latency;
 use hovercraft_storage::group_commit::{REST_AFTER, commit};
 use r2p2_udp::{Clock, Waker};
 
@@ -64,7 +64,7 @@ impl Disk {
             if realtime {
                 // Avoid priority inversion, since the real-time network thread may wait for our
                 // lock.
-                run_soon(realtime);
+                minimize_wake_latency(realtime);
             }
             thread_shared
                 .failure
@@ -204,7 +204,7 @@ fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<
             if !is_open {
                 return Ok(());
             }
-            store.rest()?;
+            store.on_idle()?;
             timeout = Duration::MAX;
             continue;
         };

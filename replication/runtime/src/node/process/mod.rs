@@ -161,13 +161,13 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts the helper threads. Only a durable node has a `journal` and `tables`.
+    /// Starts the helper threads. Only a durable node has a `wal` and `tables`.
     pub(super) fn start(
         endpoint: Endpoint,
         config: &ClusterConfig,
         me: MemberId,
         boot_id: u64,
-        journal: Option<DiskStorage>,
+        wal: Option<DiskStorage>,
         tables: Option<Arc<Activity>>,
         process_counters: ExtraCounters,
     ) -> Result<Self, StartError> {
@@ -180,16 +180,16 @@ impl Process {
             attached,
             ..
         } = endpoint;
-        let directory = match &journal {
+        let directory = match &wal {
             Some(_) => Some(config.node_dir(node)?),
             None => None,
         };
 
         let network_changes =
             NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
-        let disk = match journal {
-            Some(journal) => Some(
-                Disk::spawn(journal, sockets.waker(), node, config.realtime)
+        let disk = match wal {
+            Some(wal) => Some(
+                Disk::spawn(wal, sockets.waker(), node, config.realtime)
                     .map_err(StartError::Thread)?,
             ),
             None => None,

@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use hovercraft_config::names::{Found, Names};
+use hovercraft_config::names::{Names, Resolved};
 use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::membership::{Addresses, Membership};
@@ -35,7 +35,7 @@ struct Shared {
     /// Host names from the configuration and the membership.
     names: Names,
     misses_a_member: bool,
-    found: Option<Found>,
+    found: Option<Resolved>,
     machine: Option<Machine>,
 }
 
@@ -165,7 +165,7 @@ impl NetworkChanges {
         changes
     }
 
-    fn follow_names(&mut self, found: Found, changes: &mut Vec<NetworkChange>) {
+    fn follow_names(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
         for (id, mut all) in found.nodes {
             if id == self.entry.node() {
                 // Stay put if the name merely gained an address.
@@ -244,7 +244,7 @@ fn interface_scan(
 
         let has_changed = watch.has_changed(&mut |index| {
             for attachment in &mut attached {
-                attachment.note_removed(index);
+                attachment.mark_removed(index);
             }
         });
         let is_due = turns.next() == Some(0) || has_changed || is_urgent;

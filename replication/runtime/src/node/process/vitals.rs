@@ -82,7 +82,7 @@ impl Vitals {
 
     pub(super) fn counters(&self, now: Instant) -> impl Iterator<Item = (String, u64)> {
         let counters = ProcessCounters {
-            cpu_us: process::own_time().as_micros() as u64,
+            cpu_us: process::own_cpu_time().as_micros() as u64,
         };
         let gauges = ProcessGauges {
             time_us: wall_time(),

@@ -1,8 +1,8 @@
 use hovercraft_core::snapshot::{
     CHUNK_LEN, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
 };
-use hovercraft_core::storage::MemoryJournal;
-use hovercraft_core::table::carry_out;
+use hovercraft_core::storage::MemoryWal;
+use hovercraft_core::table::execute_work;
 use hovercraft_simulated_disk::{Loss, Trap};
 
 use super::super::format::VERSION;
@@ -379,18 +379,18 @@ fn a_full_disk_is_reported_as_an_event() {
     let mut source = MemorySnapshotStore::new();
     let info = source.put(3, 1, b"", Box::new(state(10))).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
-    let begun = carry_out(
+    let begun = execute_work(
         &mut snapshot_store,
-        (&mut MemoryJournal::default(), None),
+        (&mut MemoryWal::default(), None),
         SnapshotStoreWork::Begin(info),
     );
     assert_eq!(begun, Ok(Some(SnapshotStoreEvent::NotReceived(info))));
 
     snapshot_store.begin(info).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
-    let received = carry_out(
+    let received = execute_work(
         &mut snapshot_store,
-        (&mut MemoryJournal::default(), None),
+        (&mut MemoryWal::default(), None),
         SnapshotStoreWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
     );
     assert_eq!(

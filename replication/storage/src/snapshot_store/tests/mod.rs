@@ -10,8 +10,8 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{
     CHUNK_LEN, MemorySnapshotStore, Reader, SnapshotStoreEvent, SnapshotStoreWork,
 };
-use hovercraft_core::storage::MemoryJournal;
-use hovercraft_core::table::carry_out;
+use hovercraft_core::storage::MemoryWal;
+use hovercraft_core::table::execute_work;
 use hovercraft_simulated_disk::SimulatedDisk;
 use proptest::prelude::*;
 
@@ -249,7 +249,7 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
         for chunk in all_chunks(&mut source, &wrong) {
             assert_eq!(snapshot_store.receive(&chunk), Ok(Received::New));
         }
-        assert_eq!(snapshot_store.seal(), Ok(Sealed::Another));
+        assert_eq!(snapshot_store.seal(), Ok(Sealed::Invalid));
         assert_eq!(
             (snapshot_store.receiving(), snapshot_store.list()),
             (None, vec![])
@@ -295,7 +295,7 @@ fn work_is_carried_out_and_answered_with_events() {
         .put(7, 3, b"meta", Box::new(state(CHUNK_LEN)))
         .unwrap();
     let work = |snapshot_store: &mut MemorySnapshotStore, work| {
-        carry_out(snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap()
+        execute_work(snapshot_store, (&mut MemoryWal::default(), None), work).unwrap()
     };
     let to = NodeId(2);
     assert_eq!(

@@ -246,6 +246,6 @@ fn a_rest_before_the_sync_records_nothing_in_the_manifest() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     store.write(&batch(1, &[1], 10)).unwrap();
-    store.rest().unwrap();
+    store.on_idle().unwrap();
     assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
 }

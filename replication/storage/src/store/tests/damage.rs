@@ -198,7 +198,7 @@ fn an_idle_store_keeps_its_vote_without_its_last_page() {
             ..Persist::default()
         })
         .unwrap();
-    store.sync().and_then(|()| store.rest()).unwrap();
+    store.sync().and_then(|()| store.on_idle()).unwrap();
 
     let copy = directory.copy();
     change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
@@ -406,7 +406,7 @@ fn an_idle_store_knows_the_entries_of_a_truncated_end() {
     store
         .write(&batch(1, &[1], 10))
         .and_then(|()| store.sync())
-        .and_then(|()| store.rest())
+        .and_then(|()| store.on_idle())
         .unwrap();
     let at = store.current_mut().len() as usize;
     store
@@ -416,7 +416,7 @@ fn an_idle_store_knows_the_entries_of_a_truncated_end() {
             ..batch(2, &[1], 10)
         })
         .unwrap();
-    store.sync().and_then(|()| store.rest()).unwrap();
+    store.sync().and_then(|()| store.on_idle()).unwrap();
 
     let copy = directory.copy();
     let expected = directory.copy().load().1;

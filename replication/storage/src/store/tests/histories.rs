@@ -73,22 +73,22 @@ fn play(
     let (mut store, _) = directory.load();
     let mut safe = 0;
     let mut before = 0;
-    let mut journal = store.journal();
+    let mut wal = store.wal();
     for (n, (batch, sync)) in history.iter().enumerate() {
         store.write(batch).unwrap();
         if *sync {
             store.sync().unwrap();
             before = safe;
             safe = after[n + 1];
-            let mut expected = states[safe].journal.clone();
+            let mut expected = states[safe].wal.clone();
             for first in 1..=expected.terms().last() + 1 {
                 assert_eq!(
-                    journal.read(first, usize::MAX),
+                    wal.read(first, usize::MAX),
                     expected.read(first, usize::MAX),
                     "from {first}"
                 );
             }
-            journal.scrub().unwrap();
+            wal.scrub().unwrap();
         }
     }
     let copy = directory.copy();

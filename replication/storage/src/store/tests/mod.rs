@@ -15,7 +15,7 @@ use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::storage::starts::{Start, Starts};
-use hovercraft_core::storage::{HardState, Journal, MemoryJournal, PeerStorage, StoredRecord};
+use hovercraft_core::storage::{HardState, MemoryWal, PeerStorage, StoredRecord, Wal};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk, Trap};
 use prerequisites::sample;
 
@@ -29,25 +29,25 @@ const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Contents {
     stored: Stored,
-    journal: MemoryJournal,
+    wal: MemoryWal,
 }
 
 impl Contents {
     /// Loads a store and reads its records.
     fn load(store: &mut DiskStorage) -> Result<Self, StorageError> {
         let stored = store.load()?;
-        let mut reader = store.journal();
-        let mut journal = MemoryJournal::default();
-        journal.put_compacted(stored.log.base());
-        while let records @ [_, ..] = &reader.read(journal.terms().last() + 1, 4000)?[..] {
+        let mut reader = store.wal();
+        let mut wal = MemoryWal::default();
+        wal.put_compacted(stored.log.base());
+        while let records @ [_, ..] = &reader.read(wal.terms().last() + 1, 4000)?[..] {
             for record in records {
-                journal.put_record(journal.terms().last() + 1, record.clone());
+                wal.put_record(wal.terms().last() + 1, record.clone());
             }
         }
-        if journal.terms() != &stored.log {
+        if wal.terms() != &stored.log {
             return Err(StorageError::Damaged("entries are missing".to_owned()));
         }
-        Ok(Self { stored, journal })
+        Ok(Self { stored, wal })
     }
 
     /// Loads a store that should have these contents, rewrites its lost records, and returns their
@@ -56,7 +56,7 @@ impl Contents {
         let mut store = directory.open()?;
         assert_eq!(store.load()?, self.stored);
 
-        let mut reader = store.journal();
+        let mut reader = store.wal();
         let mut lost = Vec::new();
         for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
             if !reader
@@ -91,20 +91,20 @@ impl Contents {
     }
 
     fn records(&self) -> Vec<StoredRecord> {
-        self.journal
+        self.wal
             .clone()
             .read(self.log.base().0 + 1, usize::MAX)
             .unwrap()
     }
 
     fn put_compacted(&mut self, compacted: (LogIndex, u64)) {
-        self.journal.put_compacted(compacted);
+        self.wal.put_compacted(compacted);
         self.stored.log.compact(compacted);
     }
 
     fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
         self.stored.log.put(index, [record.term]);
-        self.journal.put_record(index, record);
+        self.wal.put_record(index, record);
     }
 }
 

@@ -18,8 +18,8 @@ fn a_segment_that_is_removed_during_a_read_is_not_damage() {
         up_to: (3, 1),
     });
 
-    let mut journal = DiskJournal::new(files, data().to_owned(), index);
-    assert_eq!(journal.read(2, 1), Ok(Vec::new()));
+    let mut wal = DiskWal::new(files, data().to_owned(), index);
+    assert_eq!(wal.read(2, 1), Ok(Vec::new()));
     assert!(!directory.segment(1).exists());
 }
 

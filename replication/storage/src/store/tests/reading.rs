@@ -1,7 +1,7 @@
 //! Reading and scrubbing the WAL, bookmarks, and starting on a full disk.
 
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo};
-use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+use hovercraft_core::storage::wal::SCRUB_STEP_BYTES;
 use hovercraft_core::table::Store;
 
 use super::*;
@@ -15,9 +15,8 @@ fn write(store: &mut DiskStorage, batches: &[Persist]) {
     await_removal(store.removing.take()).unwrap();
 }
 
-fn terms_from(journal: &mut DiskJournal, first: LogIndex) -> Vec<u64> {
-    journal
-        .read(first, usize::MAX)
+fn terms_from(wal: &mut DiskWal, first: LogIndex) -> Vec<u64> {
+    wal.read(first, usize::MAX)
         .unwrap()
         .iter()
         .map(|record| record.term)
@@ -25,9 +24,9 @@ fn terms_from(journal: &mut DiskJournal, first: LogIndex) -> Vec<u64> {
 }
 
 /// Scrubs until a pass ends, and returns the number of steps.
-fn pass(journal: &mut DiskJournal) -> Result<usize, StorageError> {
+fn pass(wal: &mut DiskWal) -> Result<usize, StorageError> {
     let mut steps = 1;
-    while !journal.scrub()? {
+    while !wal.scrub()? {
         steps += 1;
     }
     Ok(steps)
@@ -37,15 +36,15 @@ fn pass(journal: &mut DiskJournal) -> Result<usize, StorageError> {
 fn only_safe_records_that_are_not_compacted_are_read() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    let mut journal = store.journal();
+    let mut wal = store.wal();
     write(&mut store, &[batch(1, &[1, 1, 1], 10)]);
     store.write(&batch(2, &[2], 10)).unwrap();
-    assert_eq!(terms_from(&mut journal, 1), [1, 1, 1]);
+    assert_eq!(terms_from(&mut wal, 1), [1, 1, 1]);
     store.sync().unwrap();
-    assert_eq!(terms_from(&mut journal, 1), [1, 2]);
+    assert_eq!(terms_from(&mut wal, 1), [1, 2]);
     write(&mut store, &[compaction(1, 1)]);
     assert_eq!(
-        [1, 2, 3].map(|first| terms_from(&mut journal, first)),
+        [1, 2, 3].map(|first| terms_from(&mut wal, first)),
         [vec![], vec![2], vec![]]
     );
 }
@@ -68,12 +67,12 @@ fn long_and_short_batches_are_read_in_pieces_of_any_length() {
     }
     write(&mut store, &batches);
 
-    let mut expected = model(&batches).0.pop().unwrap().journal;
-    let mut journal = store.journal();
+    let mut expected = model(&batches).0.pop().unwrap().wal;
+    let mut wal = store.wal();
     for bytes_max in [0, 5000, 100_000, 1 << 20] {
         let mut first = 1;
         while first <= expected.terms().last() {
-            let found = journal.read(first, bytes_max).unwrap();
+            let found = wal.read(first, bytes_max).unwrap();
             assert!(
                 !found.is_empty() && expected.read(first, bytes_max).unwrap().starts_with(&found),
                 "{first}"
@@ -81,7 +80,7 @@ fn long_and_short_batches_are_read_in_pieces_of_any_length() {
             first += found.len() as u64;
         }
     }
-    assert!(pass(&mut journal).unwrap() >= (1 << 20) / SCRUB_STEP_BYTES);
+    assert!(pass(&mut wal).unwrap() >= (1 << 20) / SCRUB_STEP_BYTES);
 }
 
 #[test]
@@ -94,10 +93,10 @@ fn damage_ends_a_read_early_and_fails_only_the_read_that_begins_there() {
         panic!("the segment has records")
     };
     change_file(&directory.segment(2), |bytes| bytes[last + 500] ^= 1);
-    let mut journal = store.journal();
-    assert_eq!(terms_from(&mut journal, 2), [1, 1, 2]);
-    assert!(matches!(journal.read(5, 1), Err(StorageError::Damaged(_))));
-    assert_eq!(terms_from(&mut journal, 7), [3]);
+    let mut wal = store.wal();
+    assert_eq!(terms_from(&mut wal, 2), [1, 1, 2]);
+    assert!(matches!(wal.read(5, 1), Err(StorageError::Damaged(_))));
+    assert_eq!(terms_from(&mut wal, 7), [3]);
 }
 
 #[test]
@@ -105,7 +104,7 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
     let directory = TestStore::new();
     let mut store = three_segments(&directory);
     store.sync().unwrap();
-    let mut journal = store.journal();
+    let mut wal = store.wal();
     for path in (1..=3).map(|number| directory.segment(number)) {
         let file = directory.files().open(&path.1, Access::Write).unwrap();
         let good = path.read();
@@ -114,7 +113,7 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
             let put = |byte| file.write_all_at(&[byte], at as u64).unwrap();
             put(good[at] ^ 4);
             assert!(
-                matches!(pass(&mut journal), Err(StorageError::Damaged(_))),
+                matches!(pass(&mut wal), Err(StorageError::Damaged(_))),
                 "byte {at} of {:?}",
                 path.1
             );
@@ -122,11 +121,11 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
         }
 
         path.write(&good[..end - 8]);
-        assert!(pass(&mut journal).is_err());
+        assert!(pass(&mut wal).is_err());
         path.remove();
-        assert!(pass(&mut journal).is_err());
+        assert!(pass(&mut wal).is_err());
         path.write(good);
-        assert_eq!(pass(&mut journal), Ok(3));
+        assert_eq!(pass(&mut wal), Ok(3));
     }
 }
 
@@ -139,15 +138,15 @@ fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     change_file(&directory.segment(1), |bytes| {
         bytes[SEGMENT_HEADER_LEN + 40] ^= 1
     });
-    let mut journal = store.journal();
+    let mut wal = store.wal();
     let afresh = Persist {
         starts_afresh: true,
         ..batch(2, &[2, 2], 10)
     };
     write(&mut store, &[afresh]);
-    assert!(pass(&mut journal).is_err());
+    assert!(pass(&mut wal).is_err());
     write(&mut store, &[compaction(2, 2)]);
-    assert_eq!(pass(&mut journal), Ok(1));
+    assert_eq!(pass(&mut wal), Ok(1));
     let stored = directory.copy().load().1;
     assert_eq!((stored.log.base(), terms(&stored)), ((2, 2), vec![2]));
 }
@@ -172,7 +171,7 @@ fn bookmarked() -> (TestStore, Contents) {
 #[test]
 fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
     let (directory, contents) = bookmarked();
-    let (path, offsets) = directory.copy().load().0.journal().locate(3).unwrap();
+    let (path, offsets) = directory.copy().load().0.wal().locate(3).unwrap();
     let whole = directory.copy();
     whole.file("bookmark").remove();
     assert_eq!(whole.try_load().as_ref(), Ok(&contents));
@@ -189,9 +188,9 @@ fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
 }
 
 #[test]
-fn a_bookmark_behind_the_end_of_the_journal_is_removed() {
+fn a_bookmark_behind_the_end_of_the_wal_is_removed() {
     let (directory, _) = bookmarked();
-    let (path, offsets) = directory.copy().load().0.journal().locate(25).unwrap();
+    let (path, offsets) = directory.copy().load().0.wal().locate(25).unwrap();
     let segment = TestFile(directory.files(), path);
     segment.write(&segment.read()[..offsets.start as usize]);
     assert_eq!(directory.load().1.log.last(), 24);

@@ -199,7 +199,7 @@ impl Archiving {
         }
     }
 
-    /// Polls the archiver. Must be called at least every [`LOOK_EVERY`](crate::swarm::LOOK_EVERY).
+    /// Polls the archiver. Must be called at least every [`POLL_INTERVAL`](crate::swarm::POLL_INTERVAL).
     pub fn act(&mut self, world: &mut World) {
         self.leaders.sample(world);
         let Some(process) = &mut self.process else {

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use hovercraft_bench::cgroups::{Cgroup, Controller};
 use hovercraft_bench::system::GroupArgs;
+use hovercraft_commands::cluster_files::ClusterFiles;
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
-use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::{Events, NodeCommand, Process};
 use hovercraft_config::ClientOptions;
 use hovercraft_core::NodeId;
-use hovercraft_measure::machine::disk_taken;
+use hovercraft_measure::machine::disk_usage;
 use hovercraft_platform::{child, process};
 
 use super::chore::Chore;
@@ -146,7 +146,7 @@ impl Subject {
     }
 
     fn start_backup(&mut self) -> Result<(), Failure> {
-        let mut command = child::this_program();
+        let mut command = child::current_exe_command();
         command
             .args(["cluster", "backup"])
             .arg(self.backup_directory())
@@ -191,12 +191,12 @@ impl Subject {
         let mut cpu_time = Duration::ZERO;
         let mut disk = 0;
         for (id, node) in &self.cluster.nodes {
-            if let Ok(total) = process::processor_time(node.pid()) {
+            if let Ok(total) = process::cpu_time(node.pid()) {
                 let previous = self.cpu_times.insert(*id, total).unwrap_or_default();
                 cpu_time += total.saturating_sub(previous);
             }
             if let Ok(directory) = self.cluster.config.node_dir(NodeId(*id)) {
-                disk = disk.max(disk_taken(&directory));
+                disk = disk.max(disk_usage(&directory));
             }
         }
 

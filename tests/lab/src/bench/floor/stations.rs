@@ -283,12 +283,12 @@ impl Tally {
                         is_measuring: true,
                         ..Self::default()
                     };
-                    *start = thread::own_time();
+                    *start = thread::own_cpu_time();
                 }
                 false
             }
             _ => {
-                self.time = thread::own_time() - *start;
+                self.time = thread::own_cpu_time() - *start;
                 true
             }
         }

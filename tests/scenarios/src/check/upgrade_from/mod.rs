@@ -38,7 +38,7 @@ fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item
 
     let seeds = (from..)
         .map(|number| seed_of(1, number))
-        .filter(|seed| Options::draw(*seed).upgrades());
+        .filter(|seed| Options::generate(*seed).upgrades());
     seeds
         .take(count)
         .map(move |seed| simulation.run(&Case::of(seed)))
@@ -57,12 +57,8 @@ fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
             report.verdict,
             report.log.join("\n")
         );
-        assert!(
-            report.tally["programs_replaced"] > 0,
-            "seed {}",
-            report.seed
-        );
-        refused += report.tally["programs_refused"];
+        assert!(report.tally["builds_replaced"] > 0, "seed {}", report.seed);
+        refused += report.tally["builds_refused"];
     }
 
     if !is_raised {

@@ -180,7 +180,7 @@ fn one_operation_times_out_and_the_others_are_answered() {
     let lost = s.lose("request");
     for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
         s.client_mut(0)
-            .hand_in(waited * MS, Class::Write, write.encode())
+            .enqueue(waited * MS, Class::Write, write.encode())
             .unwrap();
     }
 

@@ -325,7 +325,7 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
     world.client.congestion_control = false;
     world.client.session_expiry = Some(200 * MS);
     world.network.socket_max = 128 << 10;
-    world.read_at_once = 8;
+    world.read_batch_max = 8;
 
     let mut experiment = Experiment::new(&setup);
     let leader = experiment

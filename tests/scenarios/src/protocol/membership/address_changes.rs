@@ -67,7 +67,7 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
     }
     for to in 1..=3 {
         for of in 1..=3 {
-            s.node_mut(to).tell_address(of);
+            s.node_mut(to).announce_address(of);
         }
     }
 

@@ -249,7 +249,7 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     s.run_for(100 * MS);
 
     s.network_mut().heal();
-    s.clocks_mut().let_run();
+    s.clocks_mut().resume_stalled();
     s.until("the node runs", |world| world.node(wiped).is_some());
     assert_eq!(s.node(wiped).unwrap().me().incarnation().0, 3);
     assert_eq!(s.get(1), 1);

@@ -514,11 +514,11 @@ fn impossible_changes_are_refused_with_a_reason() {
     assert_eq!(s.cluster_mut().admit(3, true), Ok(None));
     assert_eq!(
         s.cluster_mut().admit(3, true),
-        Err(because(ChangeError::UnderWay))
+        Err(because(ChangeError::InProgress))
     );
     assert_eq!(
         s.cluster_mut().remove(2),
-        Err(because(ChangeError::UnderWay))
+        Err(because(ChangeError::InProgress))
     );
     s.stop(&acks);
     settle_except(&mut s, 3);

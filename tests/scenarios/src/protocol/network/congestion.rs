@@ -44,7 +44,7 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
 
     s.run_for(400 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2);
-    assert!(s.counters(leader).requests_refused_given_up > 0);
+    assert!(s.counters(leader).requests_refused_abandoned > 0);
 }
 
 /// None of a client's writes are answered, as if the cluster were far behind, so it pauses for
@@ -148,7 +148,7 @@ fn clients_slow_down_for_a_queue_in_the_socket() {
         ..Setup::new(1, 4, Duration::ZERO)
     };
     setup.world.nodes = 1;
-    setup.world.read_at_once = 8;
+    setup.world.read_batch_max = 8;
     assert_short_queue(setup, 1_500.0);
 }
 
@@ -336,7 +336,7 @@ fn overloaded_processors(
     }
     .as_shipped();
     let world = &mut setup.world;
-    world.read_at_once = 8;
+    world.read_batch_max = 8;
     world.client.timeout = INTERVAL;
     world.client.direct_reads = false;
     world.client.session_expiry = Some(SECOND);

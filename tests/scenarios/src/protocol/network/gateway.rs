@@ -152,7 +152,7 @@ fn credits_held_by_a_dead_replier_return() {
 #[test]
 fn swarm_runs_behind_gateways_are_clean() {
     for number in sample(0..20, 2) {
-        let mut options = Options::draw(swarm::seed_of(11, number));
+        let mut options = Options::generate(swarm::seed_of(11, number));
         options.frontend.gateway = Some(GatewayConfig {
             in_flight_max: [1, 3, 10, 1024][number as usize % 4],
             credit_deadline: Duration::from_millis([20, 100, 1_000][number as usize % 3]),

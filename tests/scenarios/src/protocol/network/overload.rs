@@ -26,7 +26,7 @@ const SHORT: usize = 24;
 fn cluster(nodes: u16) -> Setup {
     Scenario::cluster(nodes).clients(CLIENTS).with(|config| {
         config.node.timing.tick = 10 * MS;
-        config.read_at_once = 4;
+        config.read_batch_max = 4;
         // Few entries in flight are enough for a stall, which keeps the runs short.
         config.node.limits.replier_queue_max = 8;
     })

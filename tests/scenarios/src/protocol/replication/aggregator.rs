@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::message::{AggCommit, Envelope, Figures, Message};
+use hovercraft_core::message::{AggCommit, Envelope, MemberProgress, Message};
 use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;

@@ -339,7 +339,7 @@ fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exch
 
     s.release(&forward_ids);
     s.run_for(100 * MS);
-    let given_up = s.counters(leader).bodies_of_forward_ids_given_up;
+    let given_up = s.counters(leader).forwarded_bodies_abandoned;
     assert!(
         given_up >= 40,
         "{given_up} bodies are too few for a long exchange"

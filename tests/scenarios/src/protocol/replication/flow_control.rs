@@ -183,7 +183,7 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
 /// By the time the follower reports a gap, the leader has dropped those entries from memory. Each
 /// report must not restart the whole transfer.
 #[test]
-fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
+fn gaps_in_entries_from_the_wal_cost_only_the_lost_appends() {
     let (mut s, [leader, _, far]) =
         cluster(0, |config| config.node.limits.retention.entries_max = 50);
     miss(&mut s, far, 1300, 1000, 30 * MS);

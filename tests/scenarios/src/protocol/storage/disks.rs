@@ -48,7 +48,7 @@ pub(super) fn confirm(world: &mut Cluster) {
 }
 
 #[test]
-fn a_follower_catches_up_from_the_journal() {
+fn a_follower_catches_up_from_the_wal() {
     // Small bodies are sent with their entries, and large ones are fetched.
     for len in [0, 10_000] {
         let (mut world, leader) = durable();
@@ -61,7 +61,7 @@ fn a_follower_catches_up_from_the_journal() {
         converge(&mut world);
 
         assert_eq!(counters(&world, away).snapshots_received, 0, "{len} bytes");
-        assert!(counters(&world, leader).journal_reads > 0);
+        assert!(counters(&world, leader).wal_reads > 0);
         assert_eq!(call(&mut world, 0, Request::Get(1)), 420);
     }
 }
@@ -144,7 +144,7 @@ fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
 }
 
 #[test]
-fn a_damaged_journal_is_found_and_replaced() {
+fn a_damaged_wal_is_found_and_replaced() {
     let (mut world, leader) = durable();
     add(&mut world, 100, 0);
 
@@ -167,7 +167,7 @@ fn a_damaged_journal_is_found_and_replaced() {
 /// The leader's WAL is damaged and its disk is full. A follower must not wait for it forever while
 /// other nodes can provide a snapshot.
 #[test]
-fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
+fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_wal() {
     let (mut world, leader) = durable();
     let away = leader % 3 + 1;
     add(&mut world, 20, 0);

@@ -170,11 +170,7 @@ fn a_node_starts_again_if_an_entry_of_its_replay_is_damaged() {
 /// The damaged node and the lagging one would form a majority that is missing the last entry.
 #[test]
 fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
-    for damage in [
-        StoreDamage::Journal,
-        StoreDamage::Registers,
-        StoreDamage::Files,
-    ] {
+    for damage in [StoreDamage::Wal, StoreDamage::Registers, StoreDamage::Files] {
         let (mut world, leader) = durable();
         let (damaged, behind) = others(leader);
         write(&mut world, 0);
@@ -515,7 +511,7 @@ fn a_compacted_entry_is_replaced_by_a_snapshot() {
 
 /// The checkers fail if the node reports the snapshot before its WAL has recorded it.
 #[test]
-fn a_repaired_node_reports_its_snapshot_only_when_its_journal_has_it() {
+fn a_repaired_node_reports_its_snapshot_only_when_its_wal_has_it() {
     let (mut world, leader, damaged, index) = damaged_behind_snapshots();
     // Several heartbeats arrive during each sync, so the leader tells the node again that it's
     // behind.

@@ -11,7 +11,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{
     Append, AppendEntries, AppendEntry, Envelope, Message, PeerHelloAck, Vote,
 };
-use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
+use hovercraft_core::storage::{HardState, MemoryWal, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output,
     StateMachine, Term,
@@ -338,14 +338,14 @@ impl Core {
                 body: Bytes::new(),
             })
             .collect();
-        let mut journal = MemoryJournal::default();
+        let mut wal = MemoryWal::default();
         for (index, record) in (1..).zip(records) {
-            journal.put_record(index, record);
+            wal.put_record(index, record);
         }
 
         let stored = Stored {
             hard_state,
-            log: journal.terms().clone(),
+            log: wal.terms().clone(),
             ..Stored::default()
         };
         let peer_hello_ack = PeerHelloAck {
@@ -358,7 +358,7 @@ impl Core {
                 config,
                 Registers::classify_in,
                 stored,
-                &mut journal,
+                &mut wal,
             )
             .unwrap(),
             peer_hello_ack,

@@ -279,7 +279,7 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         world.host_mut(behind).crash_after(outputs);
         world.run_for(20 * MS);
         if world.node(behind).is_some() {
-            world.host_mut(behind).spare();
+            world.host_mut(behind).disarm_faults();
             world.node_mut(behind).kill();
         }
 

@@ -196,7 +196,7 @@ fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
     world.run_for(2 * SECOND);
 
     let status = world.node(3).unwrap().status(world.now());
-    assert_eq!(status.missing_room.unwrap().bytes, 1);
+    assert_eq!(status.missing_space.unwrap().bytes, 1);
     assert!(
         world
             .node(3)

@@ -128,7 +128,7 @@ impl Cluster {
         ];
 
         let mut cluster = Self {
-            world: World::with_programs(config, programs),
+            world: World::with_builds(config, programs),
             durable,
             sum: 0,
         };
@@ -202,7 +202,7 @@ impl Cluster {
     fn assert_waits(&mut self, reason: &str) {
         self.world.run_for(A_WHILE);
         let status = self.leader();
-        assert_eq!(status.version_in_force, 1);
+        assert_eq!(status.active_version, 1);
         assert!(
             status
                 .upgrade_waits
@@ -566,7 +566,7 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
 fn formats(cluster: &mut Cluster) -> [u32; 3] {
     cluster.world.run_for(A_WHILE);
     cluster.add();
-    [1, 2, 3].map(|id| cluster.status(id).format_in_force)
+    [1, 2, 3].map(|id| cluster.status(id).active_format)
 }
 
 /// The nodes have disks if the seed is even.
@@ -649,7 +649,7 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
     cluster.leader();
 
     cluster.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
-    assert_eq!(cluster.leader().format_in_force, 2);
+    assert_eq!(cluster.leader().active_format, 2);
 
     cluster.world.node_mut(3).restart_with(V1);
     cluster.wait_until(|world| world.host(3).stopped().is_some());
@@ -662,7 +662,7 @@ pub(super) fn mixed_founders(seed: u64) -> u16 {
     let mut config = config_of(seed, 3);
     config.node.durable = true;
     let program = || Program::new(|| Sum::default().into_state_machine());
-    let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
+    let mut world = World::with_builds(config, vec![program(), program().with_next_format()]);
     for id in 1..=2 {
         world.node_mut(id).restart_with(1);
     }

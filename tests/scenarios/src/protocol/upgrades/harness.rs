@@ -16,26 +16,26 @@ use simulator::world::Program;
 use simulator::{Registers, World, WorldConfig};
 
 /// The version that executed each entry, which must be the same on every replica.
-pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
+pub(super) type Wal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
 
 /// Registers that multiply every addition by the active version.
 pub(super) struct Versioned<const VERSION: u32> {
-    pub(super) journal: Journal,
+    pub(super) wal: Wal,
 }
 
 impl<const VERSION: u32> Versioned<VERSION> {
-    fn program(journal: &Journal) -> Program {
-        let journal = Arc::clone(journal);
+    fn program(wal: &Wal) -> Program {
+        let wal = Arc::clone(wal);
         Program::new(move || {
             Hooked::new(Self {
-                journal: Arc::clone(&journal),
+                wal: Arc::clone(&wal),
             })
         })
     }
 
     fn record_version(&self, context: &QueryContext) {
         let before = self
-            .journal
+            .wal
             .lock()
             .unwrap()
             .insert(context.index(), context.version());
@@ -127,7 +127,7 @@ impl Model for Upgraded {
 /// A cluster, its clients, and the history that they have recorded.
 pub(super) struct Upgrade {
     pub(super) world: World,
-    pub(super) journal: Journal,
+    pub(super) wal: Wal,
     /// The version that the cluster started with.
     first: u32,
     /// The version of each host's build.
@@ -163,19 +163,16 @@ impl Upgrade {
         change(&mut config);
 
         let clients = config.clients;
-        let journal = Journal::default();
-        let mut programs = vec![
-            Versioned::<1>::program(&journal),
-            Versioned::<2>::program(&journal),
-        ];
+        let wal = Wal::default();
+        let mut programs = vec![Versioned::<1>::program(&wal), Versioned::<2>::program(&wal)];
         programs.retain(|program| program.versions().version() >= version);
 
         let mut history = History::new();
         let switch = history.call(1000, Instant::ZERO, Op::Switch);
         Self {
-            world: World::with_programs(config, programs),
+            world: World::with_builds(config, programs),
             first: version,
-            journal,
+            wal,
             programs: (1..=nodes).map(|id| (id, version)).collect(),
             history,
             waiting: BTreeMap::new(),
@@ -294,7 +291,7 @@ impl Upgrade {
     /// Returns the version that executed a node's last entry.
     fn executes_by(&self, id: u16) -> u32 {
         let applied = self.world.applier(id).expect("the node runs").applied();
-        self.journal
+        self.wal
             .lock()
             .unwrap()
             .range(..=applied)
@@ -333,7 +330,7 @@ impl Upgrade {
         assert!(together, "{:?}", self.world);
         assert_eq!(self.world.nodes().stopped(), [0_u16; 0]);
 
-        let versions: Vec<u32> = self.journal.lock().unwrap().values().copied().collect();
+        let versions: Vec<u32> = self.wal.lock().unwrap().values().copied().collect();
         assert!(versions.is_sorted(), "the version changes only once");
 
         if !self.has_switched {

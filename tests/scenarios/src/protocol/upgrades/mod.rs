@@ -66,7 +66,7 @@ fn roll(seed: u64) {
             .host_mut(victim)
             .crash_after(20 + seed as u32 % 17);
         upgrade.run_for(A_WHILE);
-        upgrade.world.host_mut(victim).spare();
+        upgrade.world.host_mut(victim).disarm_faults();
         if upgrade.world.node(victim).is_none() {
             upgrade.world.node_mut(victim).start();
         }
@@ -96,13 +96,13 @@ fn a_new_group_uses_the_version_of_its_first_leader() {
         upgrade.run_for(A_WHILE);
         assert!(
             upgrade
-                .journal
+                .wal
                 .lock()
                 .unwrap()
                 .values()
                 .all(|by| *by == version)
         );
-        assert!(upgrade.journal.lock().unwrap().len() > 10);
+        assert!(upgrade.wal.lock().unwrap().len() > 10);
         upgrade.finish();
     }
 }
@@ -163,7 +163,7 @@ fn restart_from_snapshots(seed: u64) {
     upgrade.run_for(5 * A_WHILE);
 
     let change = *upgrade
-        .journal
+        .wal
         .lock()
         .unwrap()
         .iter()

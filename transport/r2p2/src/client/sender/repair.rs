@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::client::congestion::{Congestion, Flight};
 use crate::client::context::Datagram;
 use crate::client::request::{Next, Report, Request};
-use crate::wire::{Lacking, UNASKED_PACKETS};
+use crate::wire::{MissingPackets, UNASKED_PACKETS};
 
 /// Limits the pause between rounds, because servers forget an incomplete request after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
@@ -33,7 +33,7 @@ impl Repair {
             header,
             payload,
         } = datagram;
-        let ack = Lacking::parse(header, payload)?;
+        let ack = MissingPackets::parse(header, payload)?;
         let is_plausible = ack
             .inquired
             .is_none_or(|at| (request.first_sent()..=now).contains(&at));

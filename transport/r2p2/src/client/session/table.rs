@@ -64,11 +64,11 @@ impl Session {
         self.outstanding == 0 && now.since(self.used) > idle_max()
     }
 
-    pub(crate) fn has_room(&self, window: u64) -> bool {
+    pub(crate) fn has_space(&self, window: u64) -> bool {
         (self.ended.len() as u64) < window
     }
 
-    /// The caller must have checked [`has_room`](Self::has_room).
+    /// The caller must have checked [`has_space`](Self::has_space).
     fn allocate_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.ended.len() as u64;
         if let Some(unfenced) = &mut self.unfenced
@@ -407,16 +407,16 @@ mod tests {
     fn the_window_starts_at_first_unacked() {
         let mut session = Session::new(9, Instant::ZERO);
         for _ in 0..4 {
-            assert!(session.has_room(4));
+            assert!(session.has_space(4));
             session.allocate_seq();
         }
-        assert!(!session.has_room(4));
+        assert!(!session.has_space(4));
         session.end(3);
-        assert!(!session.has_room(4), "seq 1 has not ended");
+        assert!(!session.has_space(4), "seq 1 has not ended");
         session.end(1);
-        assert!(session.has_room(4));
+        assert!(session.has_space(4));
         assert_eq!(session.allocate_seq(), 5);
-        assert!(!session.has_room(4));
+        assert!(!session.has_space(4));
         assert!(
             session.was_allocated(5)
                 && session.was_allocated(1)

@@ -282,7 +282,7 @@ impl Pair {
             .session()
             .and_then(|client| self.client.sessions.table.get(client))
         {
-            assert!(session.has_room(1));
+            assert!(session.has_space(1));
         }
     }
 }

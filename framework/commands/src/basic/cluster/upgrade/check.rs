@@ -59,7 +59,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
     let active = state
-        .in_force()
+        .active_version()
         .ok_or_else(|| Failure::new(format!("{subject} does not record a service")))?;
 
     let apps = catalog().apps_named(args.app.as_deref());
@@ -69,7 +69,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             if args.options.json {
                 say(json!({
                     "compatible": false,
-                    "version_in_force": active.version(),
+                    "active_version": active.version(),
                     "error": error,
                 }));
             }
@@ -114,7 +114,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         lines.push("the migration was not tested; use --backup PATH to test it".to_owned());
     }
 
-    let doubt = own.doubt(&active);
+    let doubt = own.default_warning(&active);
     if let Some(doubt) = &doubt {
         lines.push(format!("warning: {doubt}"));
     }
@@ -122,8 +122,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let json = json!({
         "compatible": true,
         "service": name,
-        "version_in_force": from,
-        "program_version": to,
+        "active_version": from,
+        "build_version": to,
         "version_changes": from != to,
         "format_changes": format_changes,
         "old_clients_work": keep_working,

@@ -125,8 +125,8 @@ fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool
     let Some((status, newest)) = status.zip(newest(overview)) else {
         return false;
     };
-    status.version_in_force == newest.version_in_force
-        && status.format_in_force == newest.format_in_force
+    status.active_version == newest.active_version
+        && status.active_format == newest.active_format
         && !status.needs_previous_version
 }
 
@@ -135,10 +135,10 @@ fn to_text(overview: &Overview) -> String {
     for (node, status) in nodes(overview) {
         let cells = match status {
             Some(status) => vec![
-                format!("v{}", status.program_version),
-                format!("#{:016x}", status.program_fingerprint),
-                format!("v{}", status.version_in_force),
-                status.program_format.to_string(),
+                format!("v{}", status.build_version),
+                format!("#{:016x}", status.build_fingerprint),
+                format!("v{}", status.active_version),
+                status.build_format.to_string(),
             ],
             None => vec!["unreachable".to_owned()],
         };
@@ -173,10 +173,10 @@ fn to_json(overview: &Overview) -> Value {
         json!({
             "node": node.0,
             "reachable": status.is_some(),
-            "program_version": status.map(|status| status.program_version),
-            "program_format": status.map(|status| status.program_format),
-            "fingerprint": status.map(|status| format!("{:016x}", status.program_fingerprint)),
-            "version_in_force": status.map(|status| status.version_in_force),
+            "build_version": status.map(|status| status.build_version),
+            "build_format": status.map(|status| status.build_format),
+            "fingerprint": status.map(|status| format!("{:016x}", status.build_fingerprint)),
+            "active_version": status.map(|status| status.active_version),
             "needs_previous_version": !has_left_previous(overview, status),
         })
     };
@@ -184,8 +184,8 @@ fn to_json(overview: &Overview) -> Value {
     let needs_previous = !nodes(overview).all(|(_, status)| has_left_previous(overview, status));
     json!({
         "service": newest.map(|status| &status.service),
-        "version_in_force": newest.map(|status| status.version_in_force),
-        "format_in_force": newest.map(|status| status.format_in_force),
+        "active_version": newest.map(|status| status.active_version),
+        "active_format": newest.map(|status| status.active_format),
         "since": newest.map(|status| status.version_since),
         "held": newest.map(|status| status.is_upgrade_held),
         "waits": newest.and_then(|status| status.upgrade_waits.as_ref()),

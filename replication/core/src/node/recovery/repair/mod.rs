@@ -162,7 +162,7 @@ impl Repair {
             {
                 self.reading = Some(first);
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
-                out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
+                out.snapshot_store(SnapshotStoreWork::ReadWal { first, bytes_max });
             }
             (None, Needed::Entry(..)) => {}
         }

@@ -104,7 +104,7 @@ impl RepairSource {
                     fallback,
                 });
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
-                cx.out.snapshot_store(SnapshotStoreWork::ReadJournal {
+                cx.out.snapshot_store(SnapshotStoreWork::ReadWal {
                     first: index,
                     bytes_max,
                 });

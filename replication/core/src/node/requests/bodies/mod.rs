@@ -85,7 +85,10 @@ impl Bodies {
 
     /// Whether `head` duplicates a recently ordered sessionless write.
     pub(crate) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
-        head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
+        head.session.is_none()
+            && self
+                .sessionless
+                .is_duplicate(now, head.client, &head.identity)
     }
 
     /// Whether a request that arrived `at` is too old to be ordered.
@@ -106,12 +109,12 @@ impl Bodies {
     }
 
     /// Checks whether an arriving request is a duplicate, and counts it if so.
-    pub(crate) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
+    pub(crate) fn check_duplicate(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
         let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
             if !self.is_old(now, waiting.at) {
                 cx.counters().requests_duplicate += 1;
-                self.unordered.note_copy(head);
+                self.unordered.record_retransmission(head);
                 return Known::Copy;
             }
             // The earlier copy is too old to order, but the client is still waiting, so replace it.
@@ -198,8 +201,8 @@ impl Bodies {
     }
 
     /// Keeps a body past its client's deadline, because a pending Append refers to it.
-    pub(crate) fn note_named(&mut self, identity: &Digest) {
-        self.unordered.note_named(identity);
+    pub(crate) fn mark_referenced(&mut self, identity: &Digest) {
+        self.unordered.mark_referenced(identity);
     }
 
     pub(crate) fn has(&self, identity: &Digest, log: &Log) -> bool {
@@ -269,7 +272,7 @@ impl Bodies {
         {
             self.return_paths
                 .own_copy(&entry.request)
-                .and_then(|copy| self.unordered.settle(&copy))
+                .and_then(|copy| self.unordered.mark_ordered(&copy))
         } else {
             None
         };
@@ -370,7 +373,7 @@ impl Bodies {
 /// Recovery of lost bodies.
 impl Bodies {
     /// Schedules a fetch of a missing body.
-    pub(crate) fn note_missing(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
+    pub(crate) fn schedule_fetch(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
         if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
         }
@@ -384,7 +387,7 @@ impl Bodies {
     }
 
     /// Handles a fetched piece, and returns the body if that completes it.
-    pub(crate) fn take_piece(
+    pub(crate) fn handle_piece(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -460,9 +463,7 @@ impl Bodies {
 
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
-                if raft.log().is_only_in_journal(item.index)
-                    && raft.log().read(item.index).is_none()
-                {
+                if raft.log().is_only_in_wal(item.index) && raft.log().read(item.index).is_none() {
                     self.defer(to, *item);
                     continue;
                 }
@@ -481,7 +482,7 @@ impl Bodies {
                 && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1))
                     .is_empty()
             {
-                self.unordered.note_sent(&item.identity, raft.term());
+                self.unordered.record_sent(&item.identity, raft.term());
             }
 
             if len > 0 && len + piece.encoded_len() > budget {
@@ -521,7 +522,7 @@ impl Bodies {
     }
 
     /// Records that `from` doesn't have these bodies, so that we ask another member.
-    pub(crate) fn note_unavailable(
+    pub(crate) fn handle_unavailable(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -529,8 +530,8 @@ impl Bodies {
         out: &mut Outbox,
     ) {
         for identity in identities {
-            if self.fetcher.not_there(now, from, identity) {
-                out.counters_mut().bodies_of_forward_ids_given_up += 1;
+            if self.fetcher.handle_not_found(now, from, identity) {
+                out.counters_mut().forwarded_bodies_abandoned += 1;
             }
         }
     }
@@ -569,14 +570,14 @@ impl Bodies {
                 limits.fetch.in_flight_max,
             ),
             Queue::new(
-                "pieces that wait for the journal",
+                "pieces that wait for the WAL",
                 self.deferred_len(),
                 limits.deferred_pieces_max,
             ),
             Queue::new(
                 "remembered sessionless requests",
                 self.sessionless.len(),
-                limits.plain.count_max,
+                limits.sessionless.count_max,
             ),
         ]
     }
@@ -613,7 +614,7 @@ mod tests {
         let recognise = |(seq, millis)| {
             parts
                 .bodies
-                .recognise(&request(seq).0, context!(parts, at(millis)))
+                .check_duplicate(&request(seq).0, context!(parts, at(millis)))
         };
         assert_eq!(
             [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
@@ -638,7 +639,7 @@ mod tests {
         assert_eq!(
             parts
                 .bodies
-                .recognise(&request(1).0, context!(parts, START)),
+                .check_duplicate(&request(1).0, context!(parts, START)),
             Known::No
         );
 
@@ -646,7 +647,7 @@ mod tests {
         assert_eq!(
             parts
                 .bodies
-                .recognise(&request(1).0, context!(parts, START)),
+                .check_duplicate(&request(1).0, context!(parts, START)),
             Known::Logged(3)
         );
     }
@@ -668,7 +669,7 @@ mod tests {
             body: request(1).1,
             at: START,
         });
-        let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
+        let mut in_snapshot = SessionlessDedup::new(parts.config.limits.sessionless);
         in_snapshot.remember(START, CLIENT, heads[0].identity);
 
         parts
@@ -752,13 +753,13 @@ mod tests {
 
             parts
                 .bodies
-                .note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);
+                .schedule_fetch(START, Missing::from_entry(&head, 1), &mut parts.out);
             parts.bodies.fetch(&[member(2)], context!(parts, at(9)));
             let pieces = [0, 1].map(|number| Piece::of(head, &body.clone().into(), number));
             let taken = pieces.map(|piece| {
                 parts
                     .bodies
-                    .take_piece(at(9), member(2), piece, &mut parts.out)
+                    .handle_piece(at(9), member(2), piece, &mut parts.out)
                     .is_some()
             });
             assert_eq!((taken, parts.bodies.missing()), ([false, is_taken], 0));

@@ -20,11 +20,11 @@ use r2p2::Instant;
 
 use crate::applier::Work;
 use crate::applier::digests::{StateDigests, Verdict};
-use crate::config::{NodeConfig, Program};
+use crate::config::{BuildInfo, NodeConfig};
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{Message, StateHash};
 use crate::node::context::Context;
-use crate::node::output::status::Difference;
+use crate::node::output::status::DivergenceReport;
 use crate::node::output::{ChangedReplies, Outbox, StopReason};
 use crate::storage::hashes::Outcome;
 
@@ -60,7 +60,7 @@ pub(crate) struct Divergence {
     disputed_at: Option<LogIndex>,
     defers: bool,
     settled_at: LogIndex,
-    difference: Option<Difference>,
+    difference: Option<DivergenceReport>,
     /// Index of the last installed snapshot.
     installed: LogIndex,
     replay_mismatch: Option<ReplayMismatch>,
@@ -114,7 +114,7 @@ impl Divergence {
     }
 
     /// The last difference detected by this process, even if it was repaired.
-    pub(crate) fn difference(&self) -> Option<&Difference> {
+    pub(crate) fn difference(&self) -> Option<&DivergenceReport> {
         self.difference.as_ref()
     }
 
@@ -283,7 +283,7 @@ impl Divergence {
             return None;
         }
 
-        match self.digests.judge(me, self.open_from, members)? {
+        match self.digests.verdict(me, self.open_from, members)? {
             (index, Verdict::Confirmed(hash)) => {
                 self.handle_confirmed(index, hash);
                 Some((hash, Outcome::Confirmed))
@@ -317,7 +317,7 @@ impl Divergence {
     fn handle_diverged(&mut self, index: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         guard!("state-differs-from-majority");
         let me = self.config.me;
-        let other = self.digests.other_program(me, index, cx.raft.membership());
+        let other = self.digests.other_build(me, index, cx.raft.membership());
         let difference = self.explain(other);
         self.is_repair_held = other.is_some() && !self.defers;
 
@@ -347,7 +347,7 @@ impl Divergence {
 
         if self.disputed_at.replace(index).is_none() {
             let me = self.config.me;
-            let other = self.digests.other_program(me, newest, cx.raft.membership());
+            let other = self.digests.other_build(me, newest, cx.raft.membership());
             let difference = self.explain(other);
             tracing::error!(
                 node = %me.node(), index, equal_at = self.confirmed,
@@ -362,16 +362,20 @@ impl Divergence {
     }
 
     /// Describes the difference. `other` is a member that runs a different build, if any.
-    fn explain(&self, other: Option<(MemberId, Program)>) -> Difference {
+    fn explain(&self, other: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
         let me = self.config.me;
         let own = self.config.program();
         match other {
             // This build has executed nothing before its snapshot.
             Some((other, program)) => {
                 let equal_at = self.confirmed.max(self.installed);
-                Difference::by_upgrade(equal_at + 1, (me.node(), own), (other.node(), program))
+                DivergenceReport::by_upgrade(
+                    equal_at + 1,
+                    (me.node(), own),
+                    (other.node(), program),
+                )
             }
-            None => Difference::unexplained(self.confirmed + 1),
+            None => DivergenceReport::unexplained(self.confirmed + 1),
         }
     }
 
@@ -420,7 +424,7 @@ impl Divergence {
 
     /// Resumes holding a diverged state that the replay has reproduced after a restart.
     pub(super) fn resume_hold(&mut self, index: LogIndex, repair_min: LogIndex, out: &mut Outbox) {
-        let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
+        let difference = DivergenceReport::before_restart(self.confirmed.max(self.installed) + 1);
         tracing::error!(
             node = %self.config.me.node(), index,
             "this replica answers no client, and keeps its state, which may be the right one. \
@@ -449,7 +453,7 @@ impl Divergence {
             changed,
             deadline: now + DISPUTE_TIMEOUT,
         });
-        self.difference = Some(Difference::unexplained(changed.equal_at() + 1));
+        self.difference = Some(DivergenceReport::unexplained(changed.equal_at() + 1));
         self.quarantine(changed.index(), repair_min, out);
     }
 
@@ -539,7 +543,7 @@ mod tests {
             replies,
             state,
             is_of_tables: false,
-            program: Program { version: 1, build },
+            program: BuildInfo { version: 1, build },
         }
     }
 

@@ -11,7 +11,7 @@ mod backlog;
 mod bundles;
 mod divergence;
 mod lag;
-mod reads_alone;
+mod queued_reads;
 mod replay;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +26,7 @@ pub(crate) use self::backlog::Backlog;
 use self::bundles::Bundles;
 use self::divergence::Divergence;
 use self::lag::Lag;
-use self::reads_alone::QueuedReads;
+use self::queued_reads::QueuedReads;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use crate::applier::digests::StateDigest;
@@ -324,7 +324,7 @@ impl Execution {
     ///
     /// It's ignored until an entry of the current term commits, because before that it may be far
     /// too low, for example after all nodes restart.
-    pub(crate) fn note_commit_of_leader(
+    pub(crate) fn record_leader_commit(
         &mut self,
         now: Instant,
         commit: LogIndex,
@@ -433,7 +433,7 @@ impl Execution {
             let log = raft.log();
             let Some(record) = log.read(index) else {
                 assert!(
-                    log.is_only_in_journal(index),
+                    log.is_only_in_wal(index),
                     "the log keeps entries until they are applied"
                 );
                 return;
@@ -542,7 +542,7 @@ impl Execution {
 
     /// Dispatches an entry in `unreplicated` mode, which has no log.
     #[inline(always)]
-    pub(crate) fn dispatch_alone(
+    pub(crate) fn dispatch_unreplicated(
         &mut self,
         now: Instant,
         arrival: Arrival,
@@ -826,7 +826,7 @@ impl Execution {
 
     /// Records a peer's state hash, if it has one yet. If this returns `true`, call
     /// [`Self::judge_state`].
-    pub(crate) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
+    pub(crate) fn handle_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.add_other(from, state)
     }
 
@@ -943,7 +943,7 @@ fn stop_unless(compatibility: Result<(), Incompatibility>, out: &mut Outbox) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Program;
+    use crate::config::BuildInfo;
     use crate::log::settings::Settings;
     use crate::message::AppendEntry;
     use crate::node::context::context;
@@ -996,7 +996,7 @@ mod tests {
     }
 
     #[test]
-    fn the_applier_gets_at_most_a_window_of_bytes_from_the_journal() {
+    fn the_applier_gets_at_most_a_window_of_bytes_from_the_wal() {
         let mut parts = Parts::following(|config| {
             config.durable = true;
             config.limits.retention.entries_max = 0;
@@ -1188,7 +1188,7 @@ mod tests {
         };
         let other = StateHash {
             replies: 2,
-            program: Program {
+            program: BuildInfo {
                 build,
                 ..own.program
             },
@@ -1196,7 +1196,7 @@ mod tests {
         };
         parts.execution.divergence.add_own(own);
         for from in [2, 3] {
-            parts.execution.note_state_hash(member(from), other);
+            parts.execution.handle_state_hash(member(from), other);
         }
         parts.execution.judge_state(0, context!(parts, START));
         assert_eq!(parts.execution.divergence().diverged_at(), Some(1));
@@ -1240,7 +1240,7 @@ mod tests {
     fn check_finds_an_uncommitted_entry_with_the_applier() {
         let mut parts = Parts::following(|_| {});
         assert_eq!(parts.execution.check(parts.replica.raft()), Ok(()));
-        parts.execution.dispatch_alone(
+        parts.execution.dispatch_unreplicated(
             START,
             Arrival::at(START),
             Entry::term_start(),

@@ -141,7 +141,7 @@ impl Replay {
 mod tests {
     use super::*;
     use crate::applier::Work;
-    use crate::config::Program;
+    use crate::config::BuildInfo;
     use crate::node::fixture::*;
 
     fn hash(index: LogIndex, replies: u64) -> StateHash {
@@ -186,8 +186,8 @@ mod tests {
         let changed = Comparison::Changed(ChangedReplies::new(
             10,
             20,
-            Program::default(),
-            Program::default(),
+            BuildInfo::default(),
+            BuildInfo::default(),
         ));
         let accepted = Comparison::Accepted(30);
         for (option, expected) in [

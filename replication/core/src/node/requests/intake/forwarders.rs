@@ -67,7 +67,7 @@ impl Forwarders {
 
     /// Reports the requests that finished since the last call.
     pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
-        if self.finished.is_fresh() {
+        if self.finished.has_unsent() {
             let addresses = &self.addresses;
             self.finished
                 .flush(&mut |packet| send_to_all(addresses, &packet, outbox));

@@ -608,7 +608,7 @@ impl Intake {
     /// Only the leader answers a duplicate of a logged request, and only if the client's deadline
     /// hasn't passed and the entry is `applied`. Until then, the original reply is still to come.
     #[inline]
-    pub(crate) fn take(
+    pub(crate) fn admit(
         &mut self,
         request: &mut ClientRequest,
         applied: LogIndex,
@@ -616,7 +616,7 @@ impl Intake {
         cx: &mut Context<'_>,
     ) -> Admission {
         let ClientRequest { arrival, head, .. } = &*request;
-        let known = bodies.recognise(head, cx);
+        let known = bodies.check_duplicate(head, cx);
         let must_order = match known {
             Known::No => true,
             Known::Copy => false,
@@ -745,7 +745,10 @@ impl Intake {
     pub(crate) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
-            out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
+            out.send_to_client(
+                head.client,
+                write_drop_for(head.rid, &head.reply_extensions()),
+            );
         }
     }
 
@@ -754,8 +757,10 @@ impl Intake {
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
-            cx.out
-                .send_to_client(head.client, write_drop_for(head.rid, &head.name()));
+            cx.out.send_to_client(
+                head.client,
+                write_drop_for(head.rid, &head.reply_extensions()),
+            );
             return;
         }
 
@@ -1073,12 +1078,12 @@ mod tests {
 
     #[test]
     fn only_the_leader_refuses_for_lack_of_room_and_only_a_client_with_a_session() {
-        let no_room = |config: &mut NodeConfig| config.limits.unordered.count_max = 0;
+        let no_space = |config: &mut NodeConfig| config.limits.unordered.count_max = 0;
         let (head, body) = request(1);
         for (mut parts, session, drops) in [
-            (Parts::leading(no_room).0, head.session, 1),
-            (Parts::leading(no_room).0, None, 0),
-            (Parts::following(no_room), head.session, 0),
+            (Parts::leading(no_space).0, head.session, 1),
+            (Parts::leading(no_space).0, None, 0),
+            (Parts::following(no_space), head.session, 0),
         ] {
             let head = RequestHead { session, ..head };
             let raft = parts.replica.raft();
@@ -1108,7 +1113,7 @@ mod tests {
                 head: request(1).0,
                 body: request(1).1,
             };
-            let admission = parts.intake.take(
+            let admission = parts.intake.admit(
                 &mut copy,
                 applied,
                 &mut parts.bodies,
@@ -1132,7 +1137,7 @@ mod tests {
             let admission =
                 parts
                     .intake
-                    .take(&mut copy, 0, &mut parts.bodies, context!(parts, START));
+                    .admit(&mut copy, 0, &mut parts.bodies, context!(parts, START));
             assert_eq!(
                 (admission.is_new, admission.queued.is_some()),
                 (is_first, is_first)

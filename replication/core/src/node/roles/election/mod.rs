@@ -35,7 +35,7 @@ pub(crate) enum SuspicionReason {
     ConnectionEnded,
     Silence,
     /// The leader asked this node to take over.
-    AskedTo,
+    Transfer,
 }
 
 impl SuspicionReason {
@@ -44,7 +44,7 @@ impl SuspicionReason {
         match self {
             Self::ConnectionEnded => "connection ended",
             Self::Silence => "silence",
-            Self::AskedTo => "asked to",
+            Self::Transfer => "asked to",
         }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) enum Rivalry {
     /// Let Raft answer as usual.
     Answer,
     /// Abandon our pre-vote and then answer, because the rival would win.
-    GiveWay,
+    Yield,
     /// Don't reply. We would win, and the rival will yield once the request we just sent arrives.
     Withhold,
 }
@@ -159,7 +159,7 @@ impl Election {
     }
 
     /// Records that `from` leads the current `term`, and withdraws any suspicion.
-    pub(crate) fn note_leader_alive(
+    pub(crate) fn record_leader_alive(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -188,7 +188,7 @@ impl Election {
     ///
     /// A congested link can drop or delay every heartbeat or acknowledgement while other packets
     /// still get through.
-    pub(crate) fn note_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
+    pub(crate) fn record_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
             self.alive.insert(from);
         } else if replica.raft().leader() == Some(from) {
@@ -201,17 +201,17 @@ impl Election {
     }
 
     /// Records the arrival of a request that the leader hasn't ordered yet.
-    pub(crate) fn note_request(&mut self) {
+    pub(crate) fn record_request(&mut self) {
         self.failure_detector.await_append();
     }
 
     /// Records a tick missed because this node wasn't running.
-    pub(crate) fn note_missed_tick(&mut self) {
+    pub(crate) fn record_missed_tick(&mut self) {
         self.failure_detector.missed_tick();
     }
 
     /// Records that a tick ran late by `stalled` while this node was the leader.
-    pub(crate) fn note_stall_as_leader(&mut self, stalled: Duration) {
+    pub(crate) fn record_stall_as_leader(&mut self, stalled: Duration) {
         self.failure_detector.stalled_as_leader(stalled);
     }
 
@@ -231,7 +231,7 @@ impl Election {
     }
 
     /// Returns `true`, once, when the leader has exceeded the short limit.
-    pub(crate) fn take_overdue(&mut self, now: Instant) -> bool {
+    pub(crate) fn poll_short_limit(&mut self, now: Instant) -> bool {
         self.overdue_at.take_if(|at| now >= *at).is_some()
     }
 
@@ -270,7 +270,7 @@ impl Election {
     }
 
     /// Records a suspicion in the metrics and the status report.
-    pub(crate) fn note_suspicion(
+    pub(crate) fn record_suspicion(
         &mut self,
         now: Instant,
         reason: SuspicionReason,
@@ -280,7 +280,7 @@ impl Election {
         match reason {
             SuspicionReason::ConnectionEnded => counters.leader_suspected_process_ended += 1,
             SuspicionReason::Silence => counters.leader_suspected_silent += 1,
-            SuspicionReason::AskedTo => counters.leader_suspected_transfer += 1,
+            SuspicionReason::Transfer => counters.leader_suspected_transfer += 1,
         }
         self.last_suspicion = Some(Suspicion { at: now, reason });
     }
@@ -296,7 +296,7 @@ impl Election {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Vec<(MemberId, Term, Vote)> {
-        self.note_suspicion(now, reason, out);
+        self.record_suspicion(now, reason, out);
         tracing::info!(
             node = %self.config.me.node(),
             reason = reason.name(),
@@ -333,7 +333,7 @@ impl Election {
     }
 
     /// Records another leader's transfer for deafness, the `count`th in a row.
-    pub(crate) fn note_deaf_leader(&mut self, now: Instant, count: u8) {
+    pub(crate) fn record_deaf_leader(&mut self, now: Instant, count: u8) {
         self.transfer_pause
             .record(now, self.config.timing.deaf_window, count);
     }
@@ -356,14 +356,14 @@ impl Election {
         vote: &Vote,
         raft: &Consensus,
     ) -> Rivalry {
-        if !is_next_pre_vote(term, vote, raft) || !raft.is_asking() {
+        if !is_next_pre_vote(term, vote, raft) || !raft.is_pre_candidate() {
             return Rivalry::Answer;
         }
 
         let our_rank = (raft.last(), Reverse(self.config.me));
         let their_rank = ((vote.last_term, vote.last), Reverse(from));
         if our_rank < their_rank {
-            return Rivalry::GiveWay;
+            return Rivalry::Yield;
         }
 
         match self.campaign {
@@ -378,7 +378,7 @@ impl Election {
     ///
     /// A pre-vote request that arrives while there is still a leader is saved for [`Self::suspect`]
     /// to return, so that the candidate doesn't have to retransmit it.
-    pub(crate) fn note_vote(
+    pub(crate) fn on_vote_request(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -428,7 +428,7 @@ impl Election {
     }
 
     /// Returns `true`, once, when the scheduled campaign is due and there is still no leader.
-    pub(crate) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
+    pub(crate) fn poll_campaign(&mut self, now: Instant, raft: &Consensus) -> bool {
         self.campaign_at.take_if(|at| now >= *at).is_some()
             && raft.role() == Role::Follower
             && raft.leader().is_none()
@@ -480,7 +480,7 @@ impl Election {
     }
 
     /// Updates the election state after a change from the term and role in `before`.
-    pub(crate) fn follow_role(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
+    pub(crate) fn on_role_change(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
         let (old_term, old_role) = before;
         let now = cx.now;
         let role = cx.raft.role();
@@ -515,7 +515,7 @@ impl Election {
     }
 
     /// Records when a new leader first commits an entry of its term.
-    pub(crate) fn note_first_commit(&mut self, now: Instant, raft: &Consensus) {
+    pub(crate) fn record_first_commit(&mut self, now: Instant, raft: &Consensus) {
         if self.committed.is_none() && raft.commit_is_current() {
             self.committed = Some(now);
         }
@@ -578,7 +578,7 @@ mod tests {
     fn suspecting(me: u16) -> (Parts, Election) {
         let mut parts = Parts::following(|config| config.me = member(me));
         let mut election = Election::new(&parts.config);
-        election.note_leader_alive(START, member(2), 1, &mut parts.out);
+        election.record_leader_alive(START, member(2), 1, &mut parts.out);
         assert_eq!(
             election.suspect(
                 START,
@@ -597,7 +597,7 @@ mod tests {
         let (parts, mut election) = suspecting(3);
         let second = START + campaign_stagger(&parts.config.timing);
         assert_eq!(
-            [START, second, second].map(|now| election.take_turn(now, parts.replica.raft())),
+            [START, second, second].map(|now| election.poll_campaign(now, parts.replica.raft())),
             [false, true, false]
         );
     }
@@ -616,14 +616,14 @@ mod tests {
     #[test]
     fn of_two_rivals_the_shorter_log_or_else_the_higher_id_gives_way() {
         for (me, rival, last, millis, expected) in [
-            (3, 1, 0, 0, Rivalry::GiveWay),
-            (1, 3, 1, 0, Rivalry::GiveWay),
+            (3, 1, 0, 0, Rivalry::Yield),
+            (1, 3, 1, 0, Rivalry::Yield),
             (1, 3, 0, 4, Rivalry::Withhold),
             (1, 3, 0, 5, Rivalry::Answer),
         ] {
             let (mut parts, mut election) = suspecting(me);
             parts.step(Consensus::campaign);
-            election.follow_role((1, Role::Follower), context!(parts, START));
+            election.on_role_change((1, Role::Follower), context!(parts, START));
             let vote = Vote {
                 last,
                 last_term: last,
@@ -641,7 +641,7 @@ mod tests {
         for (millis, count) in [(50, 1), (51, 0)] {
             let mut parts = Parts::following(|_| {});
             let mut election = Election::new(&parts.config);
-            election.note_vote(START, member(3), 2, &vote(true), parts.replica.raft());
+            election.on_vote_request(START, member(3), 2, &vote(true), parts.replica.raft());
             let refused = election.suspect(
                 at(millis),
                 SuspicionReason::Silence,
@@ -678,7 +678,7 @@ mod tests {
         let (mut parts, _) = Parts::elected(|_| {});
         let mut election = Election::new(&parts.config);
         assert_broken(election.check(parts.replica.raft()), "was elected");
-        election.follow_role((1, Role::Candidate), context!(parts, START));
+        election.on_role_change((1, Role::Candidate), context!(parts, START));
         assert_eq!(election.check(parts.replica.raft()), Ok(()));
     }
 }

@@ -33,7 +33,7 @@ use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::membership::MemberRole;
-use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, Figures, Message};
+use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, MemberProgress, Message};
 use crate::node::context::Context;
 use crate::node::peers::Peers;
 
@@ -446,7 +446,7 @@ impl Aggregation {
     pub(crate) fn accept_figures(
         &mut self,
         arm: u64,
-        member: &Figures,
+        member: &MemberProgress,
         peers: &Peers,
         cx: &mut Context<'_>,
     ) -> bool {
@@ -706,7 +706,7 @@ mod tests {
     fn figures_count_once_and_only_within_the_log() {
         let (mut parts, mut aggregation) = armed();
         let takes = |matched| {
-            let figures = Figures {
+            let figures = MemberProgress {
                 id: member(2),
                 matched,
                 applied: 0,

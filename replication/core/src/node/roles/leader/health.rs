@@ -283,7 +283,7 @@ impl Health {
         let worst_key = self
             .by_forward_ids
             .range(1..)
-            .filter(|(key, _)| !ClientKey::is_of_owner(**key))
+            .filter(|(key, _)| !ClientKey::is_owner(**key))
             .map(|(_, count)| *count)
             .max();
         unauthenticated + worst_key.unwrap_or(0)

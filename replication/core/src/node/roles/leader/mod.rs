@@ -41,7 +41,7 @@ use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::message::{
-    AppendAck, AppendEntry, Figures, ForwardIds, Installed, ReadIndex, ReadQuery,
+    AppendAck, AppendEntry, ForwardIds, Installed, MemberProgress, ReadIndex, ReadQuery,
 };
 use crate::node::context::Context;
 use crate::node::output::Outbox;
@@ -362,7 +362,7 @@ impl Leader {
                 continue;
             }
 
-            bodies.note_missing(cx.now, Missing::of_forward_ids(*identity, from), cx.out);
+            bodies.schedule_fetch(cx.now, Missing::from_forward_ids(*identity, from), cx.out);
             if cx.raft.membership().may_lead(from) {
                 self.health
                     .record_miss(from, cx.out.counters().client_packets_for_all);
@@ -472,7 +472,7 @@ impl Leader {
     ///
     /// The caller handles it like a client retransmission. A client that already has the reply
     /// ignores the duplicate.
-    pub(crate) fn take_inherited(
+    pub(crate) fn pop_inherited(
         &mut self,
         applied: LogIndex,
         out: &mut Outbox,
@@ -568,7 +568,7 @@ impl Leader {
     /// Records an acknowledgement from the current term, and returns the one to pass on to Raft.
     ///
     /// Returns `None` if it points beyond the log or `from` isn't a follower.
-    pub(crate) fn note_ack(
+    pub(crate) fn record_ack(
         &mut self,
         from: MemberId,
         ack: &AppendAck,
@@ -583,7 +583,7 @@ impl Leader {
 
         let counted = self
             .replicator
-            .note_ack(now, self.time(now), from, ack, cx.raft)?;
+            .record_ack(now, self.time(now), from, ack, cx.raft)?;
 
         let repliers = self.orderer.repliers_mut();
         repliers.applied(now, from.node(), ack.applied);
@@ -654,10 +654,10 @@ impl Leader {
 
     /// Records a member's progress as reported by the aggregator. Returns whether the caller must
     /// pass it to Raft as an acknowledgement.
-    pub(crate) fn note_figures(
+    pub(crate) fn record_figures(
         &mut self,
         arm: u64,
-        figures: &Figures,
+        figures: &MemberProgress,
         peers: &Peers,
         cx: &mut Context<'_>,
     ) -> bool {
@@ -668,7 +668,7 @@ impl Leader {
 
         let Some(is_new) =
             self.replicator
-                .note_figures(figures.id, figures.matched, figures.applied)
+                .record_figures(figures.id, figures.matched, figures.applied)
         else {
             return false;
         };
@@ -920,7 +920,7 @@ mod tests {
             };
             assert_eq!(
                 leader
-                    .note_ack(member(2), &ack, context!(parts, START))
+                    .record_ack(member(2), &ack, context!(parts, START))
                     .is_some(),
                 is_counted
             );
@@ -933,7 +933,7 @@ mod tests {
         parts.log_request(1, 2);
         parts.log_request(2, 3);
         leader.inherit_from(member(2), parts.replica.raft().log(), parts.out.cluster());
-        let taken = [1, 3, 3].map(|applied| leader.take_inherited(applied, &mut parts.out));
+        let taken = [1, 3, 3].map(|applied| leader.pop_inherited(applied, &mut parts.out));
         assert_eq!(taken, [None, Some(request(1)), None]);
     }
 

@@ -53,7 +53,7 @@ impl PendingRequest {
     /// Looks up the request, which may have been dropped since it was queued.
     fn get(self, bodies: &Bodies) -> Option<&Waiting> {
         let waiting = bodies.unordered().get(&self.identity);
-        waiting.filter(|waiting| waiting.stay == self.stay)
+        waiting.filter(|waiting| waiting.serial == self.stay)
     }
 }
 
@@ -148,7 +148,7 @@ impl Orderer {
             };
             let request = PendingRequest {
                 identity: waiting.head.identity,
-                stay: waiting.stay,
+                stay: waiting.serial,
             };
             pending.push_sized(waiting.head.key, size, request);
         }
@@ -214,7 +214,7 @@ impl Orderer {
 
                 let counters = cx.counters();
                 match reason {
-                    Unorderable::Late => counters.requests_refused_given_up += 1,
+                    Unorderable::Late => counters.requests_refused_abandoned += 1,
                     Unorderable::Revoked => counters.requests_refused_revoked += 1,
                     Unorderable::Old => counters.requests_refused_waited_too_long += 1,
                 }

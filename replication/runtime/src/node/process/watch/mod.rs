@@ -31,7 +31,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::Membership;
 
-use hovercraft_platform::thread::{run_soon, unshare_descriptors};
+use hovercraft_platform::thread::{minimize_wake_latency, unshare_descriptors};
 use r2p2_seal::Secret;
 use r2p2_udp::{Clock, Waker};
 
@@ -76,7 +76,7 @@ impl Watch {
         let wake_up_there = Arc::clone(&thread_wake_up);
         let counts = Arc::clone(&counters);
         let work = move || {
-            run_soon(realtime);
+            minimize_wake_latency(realtime);
             if let Some(event) = waker.descriptor() {
                 // SAFETY: this thread uses only these two descriptors and those that it opens, and
                 // never logs.

@@ -34,11 +34,11 @@ impl Entries {
     /// Splits the range into Appends of up to `budget` bytes of entries each, stopping at
     /// `bytes_max`.
     ///
-    /// `brings_body` selects the requests whose bodies are sent inline.
+    /// `has_inline_body` selects the requests whose bodies are sent inline.
     pub(super) fn into_appends(
         self,
         budget: usize,
-        mut brings_body: impl FnMut(LogIndex, &LogRecord) -> bool,
+        mut has_inline_body: impl FnMut(LogIndex, &LogRecord) -> bool,
         raft: &Consensus,
     ) -> Vec<Append> {
         let Self { range, bytes_max } = self;
@@ -49,8 +49,8 @@ impl Entries {
 
         for index in log.oldest().max(*range.start())..=*range.end() {
             let Some(record) = log.read(index) else { break };
-            let has_body = (record.entry.needs_body() && brings_body(index, record))
-                || record.entry.brings_body();
+            let has_body = (record.entry.needs_body() && has_inline_body(index, record))
+                || record.entry.has_inline_body();
             let body = if has_body {
                 Some(record.body.clone())
             } else {

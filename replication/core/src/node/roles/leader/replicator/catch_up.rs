@@ -97,7 +97,7 @@ impl CatchUp {
     /// Bytes that may be sent now to a follower that can buffer `held_max` bytes.
     pub(super) fn available(&self, held_max: usize) -> usize {
         self.flow
-            .room()
+            .available()
             .min(held_max.saturating_sub(self.unacknowledged_len))
     }
 

@@ -37,7 +37,7 @@ impl Heartbeats {
         }
     }
 
-    pub(super) fn owe(&mut self) {
+    pub(super) fn schedule(&mut self) {
         self.is_due = true;
     }
 

@@ -78,7 +78,7 @@ impl Replicator {
         // Raft's own first Appends predate this state and were dropped, so probe each follower just
         // before the new entry.
         for follower in followers.iter_mut() {
-            follower.owe_probe(last - 1);
+            follower.schedule_probe(last - 1);
         }
 
         Self {
@@ -109,9 +109,9 @@ impl Replicator {
 
     /// Records that a follower's process has exited. It gets no retransmissions or reply
     /// assignments until it is heard again.
-    pub(crate) fn note_exit(&mut self, member: MemberId) {
+    pub(crate) fn record_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.followers.get_mut(member) {
-            follower.note_exit();
+            follower.record_exit();
         }
     }
 
@@ -128,7 +128,7 @@ impl Replicator {
 
     /// Records an acknowledgement that arrived at log time `time`, and returns the one to pass to
     /// Raft. Returns `None` if `from` isn't a follower.
-    pub(crate) fn note_ack(
+    pub(crate) fn record_ack(
         &mut self,
         now: Instant,
         time: Instant,
@@ -139,7 +139,7 @@ impl Replicator {
         let elected = self.followers.elected();
         self.followers
             .get_mut(from)?
-            .note_ack(now, time, elected, ack, &self.config);
+            .record_ack(now, time, elected, ack, &self.config);
 
         // Once the logs are known to match, a rejection only reports a gap, which we repair
         // ourselves. Raft would go back to probing, at one datagram per round trip.
@@ -169,17 +169,21 @@ impl Replicator {
     ///
     /// Returns whether `matched` is new and must be passed to Raft, or `None` if `from` isn't a
     /// follower.
-    pub(crate) fn note_figures(
+    pub(crate) fn record_figures(
         &mut self,
         from: MemberId,
         matched: LogIndex,
         applied: LogIndex,
     ) -> Option<bool> {
-        Some(self.followers.get_mut(from)?.note_figures(matched, applied))
+        Some(
+            self.followers
+                .get_mut(from)?
+                .record_figures(matched, applied),
+        )
     }
 
     /// Adopts the match index that Raft has recorded for `from`.
-    pub(crate) fn follow_raft(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
+    pub(crate) fn sync_match_index(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
         if let Some((matched, _)) = raft.peer(from)
             && let Some(follower) = self.followers.get_mut(from)
         {
@@ -215,14 +219,14 @@ impl Replicator {
 /// Sending.
 impl Replicator {
     /// Schedules a heartbeat for the end of the current batch of inputs.
-    pub(crate) fn owe_heartbeat(&mut self) {
-        self.heartbeats.owe();
+    pub(crate) fn schedule_heartbeat(&mut self) {
+        self.heartbeats.schedule();
     }
 
     /// Schedules an Append that probes whether a follower's log matches at `prev`.
-    pub(crate) fn owe_probe(&mut self, to: MemberId, prev: LogIndex) {
+    pub(crate) fn schedule_probe(&mut self, to: MemberId, prev: LogIndex) {
         if let Some(follower) = self.followers.get_mut(to) {
-            follower.owe_probe(prev);
+            follower.schedule_probe(prev);
         }
     }
 
@@ -343,11 +347,14 @@ impl Replicator {
         cx: &mut Context<'_>,
     ) {
         let is_spread = self.config.mode.is_spread();
-        let brings_body = |index, record: &LogRecord| {
+        let has_inline_body = |index, record: &LogRecord| {
             !is_spread && (index >= self.next || is_retransmitted_with(record, &self.config))
         };
-        let appends =
-            entries.into_appends(entries_budget(&self.config, cx.out), brings_body, cx.raft);
+        let appends = entries.into_appends(
+            entries_budget(&self.config, cx.out),
+            has_inline_body,
+            cx.raft,
+        );
 
         if !is_spread {
             let receivers = self

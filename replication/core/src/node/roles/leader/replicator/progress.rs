@@ -158,7 +158,7 @@ impl Progress {
     /// Records an acknowledgement before Raft counts it. `time` is the log time.
     ///
     /// A follower that hasn't been heard yet counts as silent since `elected`.
-    pub(super) fn note_ack(
+    pub(super) fn record_ack(
         &mut self,
         now: Instant,
         time: Instant,
@@ -268,12 +268,12 @@ impl Progress {
     }
 
     /// Records indexes relayed by the aggregator, and returns whether `matched` is new.
-    pub(super) fn note_figures(&mut self, matched: LogIndex, applied: LogIndex) -> bool {
+    pub(super) fn record_figures(&mut self, matched: LogIndex, applied: LogIndex) -> bool {
         self.reported.raise_applied(applied);
         matched > self.matched
     }
 
-    pub(super) fn note_exit(&mut self) {
+    pub(super) fn record_exit(&mut self) {
         self.heard = None;
         self.present_since = Instant::FAR_FUTURE;
         self.fall_out_of_step();
@@ -327,7 +327,7 @@ impl Progress {
 
         // Timeouts retransmit only from memory. Older entries are left to catch-up.
         let log = cx.raft.log();
-        let needs_wal = self.in_step && log.is_only_in_journal(self.matched + 1);
+        let needs_wal = self.in_step && log.is_only_in_wal(self.matched + 1);
         if !self.is_fresh(now, config.timing.fresh) || self.matched + 1 < log.oldest() || needs_wal
         {
             // Catch-up resumes once a silent follower is heard again.
@@ -395,7 +395,7 @@ impl Progress {
 
 /// Unicast messages.
 impl Progress {
-    pub(super) fn owe_probe(&mut self, prev: LogIndex) {
+    pub(super) fn schedule_probe(&mut self, prev: LogIndex) {
         self.probe_due = Some(prev);
     }
 
@@ -462,14 +462,14 @@ impl Progress {
         let range = self.sent + 1..=last.min(matched + limits.catch_up_entries_max);
         let entries = Entries {
             range,
-            bytes_max: self.catch_up.available(limits.held.bytes_max),
+            bytes_max: self.catch_up.available(limits.pending_appends.bytes_max),
         };
         let appends = self.build_appends(entries, config, cx);
 
         let end = appends.last().map(Append::last);
         let is_near = last - matched <= limits.in_step_entries_max
             && !self.is_fetching()
-            && !log.is_only_in_journal(matched + 1);
+            && !log.is_only_in_wal(matched + 1);
         if end.unwrap_or(self.sent) == last && is_near {
             self.in_step = true;
             self.hold = None;
@@ -584,8 +584,8 @@ impl Progress {
         let raft = cx.raft;
         let kept_for = config.bodies_kept_for();
 
-        let brings_body = |index, record: &LogRecord| {
-            let is_old = raft.log().is_only_in_journal(index);
+        let has_inline_body = |index, record: &LogRecord| {
+            let is_old = raft.log().is_only_in_wal(index);
             let is_missed =
                 is_old || record.at < self.present_since || now.since(record.at) >= kept_for;
             if record.body.len() > PIECE_LEN {
@@ -608,7 +608,7 @@ impl Progress {
                 || is_short
         };
 
-        entries.into_appends(entries_budget(config, cx.out), brings_body, raft)
+        entries.into_appends(entries_budget(config, cx.out), has_inline_body, raft)
     }
 }
 

@@ -55,7 +55,7 @@ fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
 /// Appends.
 fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
     let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 10);
-    leader.replicator.note_exit(member(2));
+    leader.replicator.record_exit(member(2));
     parts.extend(blanks(count));
     let sent = appends(parts.replicate(START, &mut leader));
     (parts, leader, sent)
@@ -70,7 +70,9 @@ fn answer(
 ) -> Vec<(To, LogIndex, LogIndex)> {
     let ack = AppendAck { matched: 1, ..ack };
     let raft = parts.replica.raft();
-    leader.replicator.note_ack(now, now, member(3), &ack, raft);
+    leader
+        .replicator
+        .record_ack(now, now, member(3), &ack, raft);
     leader.replicator.follow_up_on_ack(
         member(3),
         &ack,
@@ -168,7 +170,7 @@ fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() 
                 .count_silence(START, &mut election, &mut parts.replica);
         }
 
-        leader.replicator.owe_heartbeat();
+        leader.replicator.schedule_heartbeat();
         assert_eq!(parts.replicate(START, &mut leader).len(), heartbeats);
     }
 }

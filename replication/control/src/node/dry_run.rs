@@ -16,7 +16,7 @@ use hovercraft_runtime::storage::{self, data_in};
 use r2p2::Address;
 use r2p2_udp::{Clock, Provider};
 
-use super::fit::{check_writable, own_entry};
+use super::preflight::{check_writable, own_entry};
 use super::stored_state::StoredState;
 use crate::admin::Operator;
 use crate::metrics::MetricsListener;
@@ -26,7 +26,7 @@ use crate::metrics::MetricsListener;
 ///
 /// An invalid configuration is reported alone. A kernel-bypass datapath stays attached until the
 /// process exits.
-pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
+pub fn dry_run(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,
         Err(error) => return (StoredState::default(), vec![error]),

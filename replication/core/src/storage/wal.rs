@@ -1,7 +1,7 @@
 //! Read access to the records in a [`Storage`](super::Storage).
 //!
 //! # Contract
-//! Only the tail of the log is in memory. A node reads older entries from its [`Journal`] to replay
+//! Only the tail of the log is in memory. A node reads older entries from its [`Wal`] to replay
 //! them after a restart or send them to a follower.
 //!
 //! - A record is readable from when its batch is persisted until a batch that compacts it is
@@ -9,7 +9,7 @@
 //! - Reads run on another thread and never make a write wait for the disk.
 //! - Reads verify checksums, so they return either what was written or an error.
 //! - Memory use is independent of the number of records, apart from a sparse index (and
-//!   [`MemoryJournal`]).
+//!   [`MemoryWal`]).
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ use crate::id::{LogIndex, Term};
 pub const SCRUB_STEP_BYTES: usize = 256 << 10;
 
 /// Reads stored entries and bodies. See the [module documentation](self) for the contract.
-pub trait Journal: Send {
+pub trait Wal: Send {
     /// Reads records starting at `first`, stopping at the latest once they reach `bytes_max` bytes.
     /// The result is empty only if there is no record at `first`.
     ///
@@ -47,15 +47,15 @@ pub trait Journal: Send {
     fn size_after(&self, index: LogIndex) -> u64;
 }
 
-/// An in-memory [`Journal`], used as a model in tests and, empty, by diskless nodes.
+/// An in-memory [`Wal`], used as a model in tests and, empty, by diskless nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MemoryJournal {
+pub struct MemoryWal {
     terms: Terms,
     /// The records after the base of `terms`.
     records: VecDeque<StoredRecord>,
 }
 
-impl MemoryJournal {
+impl MemoryWal {
     /// The records' terms.
     pub fn terms(&self) -> &Terms {
         &self.terms
@@ -96,7 +96,7 @@ impl MemoryJournal {
     }
 }
 
-impl Journal for MemoryJournal {
+impl Wal for MemoryWal {
     fn read(
         &mut self,
         first: LogIndex,
