@@ -21,7 +21,6 @@ pub struct Address {
 
 const _: () = assert!(size_of::<Address>() == Address::LEN);
 
-/// Prefix of an IPv4-mapped address.
 const MAPPED: u64 = 0xffff;
 
 impl Address {
@@ -114,9 +113,10 @@ impl Address {
     /// An IPv4 address and port occupy the low 48 bits. IPv6 addresses can collide.
     #[inline]
     pub const fn word(&self) -> u64 {
-        self.high.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            ^ (self.low ^ MAPPED << 32).rotate_left(16)
-            ^ self.port as u64
+        const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+
+        let low_without_prefix = self.low ^ MAPPED << 32;
+        self.high.wrapping_mul(GOLDEN_RATIO) ^ low_without_prefix.rotate_left(16) ^ self.port as u64
     }
 
     /// Encodes [`ipv6`](Self::ipv6) followed by the port, in network byte order.

@@ -7,7 +7,6 @@ use crate::wire::{
     Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy,
 };
 
-/// Packets are sliced from chunks of this many bytes, to amortize allocation.
 const CHUNK: usize = 64 << 10;
 
 /// Bytes that forwarding adds to a packet.
@@ -41,7 +40,7 @@ impl Forwarder {
         }
 
         let forwarded = Some(Forwarded { client, hop: 1 });
-        let fixed = Header {
+        let prefix = Header {
             extensions: Extensions {
                 forwarded,
                 ..Extensions::default()
@@ -52,7 +51,8 @@ impl Forwarder {
         let bytes = packet.bytes();
         let buffer = self.reserve(bytes.len() + FORWARDED_LEN);
         buffer.resize(HEADER_LEN + FORWARDED_LEN, 0);
-        fixed.emit(buffer);
+        prefix.emit(buffer);
+        // The header size must also cover the original extensions, which follow.
         buffer[1] = header_len as u8;
         buffer.extend_from_slice(&bytes[HEADER_LEN..]);
         Some(buffer.split().freeze())

@@ -61,7 +61,7 @@ impl Guard {
     #[expect(clippy::print_stderr, reason = "only on request, in test builds")]
     pub fn record(&'static self) {
         DECIDED.with_borrow_mut(|decided| {
-            if decided.iter().any(|known| std::ptr::eq(*known, self)) {
+            if decided.iter().any(|guard| std::ptr::eq(*guard, self)) {
                 return;
             }
 

@@ -27,8 +27,8 @@ macro_rules! mutated {
 
 /// Marks a safety guard and evaluates to its condition. See the `guard` module.
 ///
-/// The condition is true when the guard decides. The form without a condition goes in the branch
-/// taken in that case.
+/// The condition is true when the guard changes the outcome. The form without a condition goes in
+/// the branch taken in that case.
 #[cfg(feature = "mutations")]
 #[doc(hidden)]
 #[macro_export]

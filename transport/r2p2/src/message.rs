@@ -101,8 +101,8 @@ impl MessageHead {
     #[inline]
     #[must_use]
     pub fn with_digest(mut self, body: &[u8], packet_max: usize) -> Self {
-        let may_be_cut = body.len() + Extensions::HEADER_LEN_MAX + SEAL_GROWTH > packet_max;
-        if may_be_cut
+        let may_be_fragmented = body.len() + Extensions::HEADER_LEN_MAX + SEAL_GROWTH > packet_max;
+        if may_be_fragmented
             && self.extensions != Extensions::default()
             && Layout::new(&self, body, packet_max).is_ok_and(|layout| layout.packets > 1)
             && !mutated!(RepliesMixed)
@@ -206,10 +206,8 @@ pub fn write_later_packets(
     write_chosen_packets(head, body, packet_max, 1..u16::MAX, emit).map(drop)
 }
 
-/// How a message is split into packets.
 struct Layout<'a> {
     head: &'a MessageHead,
-    /// Header length of the first packet.
     header_len: usize,
     first: &'a [u8],
     later: &'a [u8],
@@ -219,6 +217,7 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
+    /// Computes how to split `body` into packets of at most `packet_max` bytes.
     #[inline(always)]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();
@@ -269,8 +268,9 @@ impl<'a> Layout<'a> {
         } else {
             usize::from(u16::MAX) - 1
         };
-        let limit =
-            first_max.max(first_len.saturating_add(later_len.saturating_mul(later_packets_max)));
+        let multi_packet_max =
+            first_len.saturating_add(later_len.saturating_mul(later_packets_max));
+        let limit = first_max.max(multi_packet_max);
         if len > limit {
             return Err(TooLong { len, limit });
         }
@@ -326,9 +326,8 @@ impl<'a> Layout<'a> {
 
         // All packets share one allocation.
         let count = orders.clone().count();
-        let mut buffer = BytesMut::with_capacity(
-            self.later.len().min(count * self.later_len) + count * header_len,
-        );
+        let body_len_max = self.later.len().min(count * self.later_len);
+        let mut buffer = BytesMut::with_capacity(body_len_max + count * header_len);
 
         for order in orders {
             let rest = &self.later[usize::from(order - 1) * self.later_len..];

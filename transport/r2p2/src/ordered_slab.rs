@@ -5,7 +5,6 @@
 #[derive(Clone, Debug)]
 pub struct OrderedSlab<T> {
     slots: Vec<Slot<T>>,
-    /// Head of the free list, linked through `next`.
     free: u32,
     front: u32,
     back: u32,
@@ -84,6 +83,7 @@ impl<T> OrderedSlab<T> {
         Handle(index)
     }
 
+    /// Takes a slot from the free list, growing the slab if necessary.
     #[inline]
     fn allocate(&mut self) -> u32 {
         if self.free == NONE {

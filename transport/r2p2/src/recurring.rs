@@ -2,11 +2,8 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// Occurrences closer together than this count as one.
 const APART: Duration = Duration::from_millis(500);
-/// Separate occurrences that make a failure persistent.
 const TIMES_MIN: u32 = 4;
-/// Quiet time after which a failure is considered over.
 const OVER_AFTER: Duration = Duration::from_secs(30);
 
 /// Decides when to report a failure that only matters if it persists.
@@ -24,10 +21,8 @@ const OVER_AFTER: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recurring {
-    /// Last value passed to `observe`.
     count: u64,
     last: Option<LastSeen>,
-    /// Separate occurrences since the failure began.
     times: u32,
 }
 

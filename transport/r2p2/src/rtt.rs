@@ -20,7 +20,6 @@ pub struct RttEstimator {
 /// Caps samples so that the arithmetic can't overflow.
 const NANOS_MAX: u128 = 1 << 60;
 
-/// In nanoseconds.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     smoothed: u64,

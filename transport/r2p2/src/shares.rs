@@ -9,7 +9,6 @@ const HELD_PER_FREE: usize = 7;
 /// See docs/internals/protocol/keys.md.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// The first key seen, stored inline as a fast path.
     first: Option<Share>,
     /// Keys that hold nothing have no entry.
     others: BTreeMap<u32, usize>,

@@ -1,5 +1,3 @@
-//! Client configuration.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -231,7 +229,6 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    /// Whether the client uses multicast and can probe its reach.
     pub(super) fn has_multicast(&self) -> bool {
         self.probing
             .as_ref()
@@ -246,7 +243,6 @@ impl ClientConfig {
             .is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }
 
-    /// Clamps every value to its documented range.
     pub(super) fn sanitized(mut self) -> Self {
         self.retransmit_min = self
             .retransmit_min
@@ -268,8 +264,8 @@ impl ClientConfig {
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
-        // The servers may expire any session after `EXPIRY_MAX`, so a longer expiry would let the
-        // client rely on locks that it has lost.
+        // The servers may expire any session after `EXPIRY_MAX`, so the client must not rely on its
+        // locks for longer.
         self.session_expiry = self
             .session_expiry
             .map(|expiry| expiry.clamp(SessionTerms::EXPIRY_MIN, SessionTerms::EXPIRY_MAX));

@@ -1,14 +1,12 @@
 //! Client-side congestion control. See docs/internals/protocol/flow-control.md.
 //!
-//! As in Swift (SIGCOMM 2020), there are two windows, and an operation must fit in both.
-//!
-//! | Window | Counts | Shrinks on |
-//! |---|---|---|
-//! | `nodes` | Operations | Marked replies, DROPs, abandoned operations, silence |
-//! | `network` | Bytes of requests and expected replies | Network queueing delay, loss |
+//! As in Swift (SIGCOMM 2020), an operation must fit in two windows. The `nodes` window counts
+//! operations, and shrinks on marked replies, DROPs, abandoned operations and silence. The
+//! `network` window counts the bytes of requests and expected replies, and shrinks on queueing
+//! delay and loss.
 //!
 //! Short requests, long requests and pulled reply packets can each use the whole `network` window,
-//! so a short request is never stuck behind a long one that exceeds it.
+//! so a short request is never stuck behind a long one.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,38 +22,32 @@ use crate::{Address, Instant};
 const OPERATION: usize = 1024;
 /// Initial window size, in operations for `nodes` and in packets for `network`.
 const INITIAL: usize = 32;
-/// Bytes of a full packet on the wire.
 const PACKET: usize = 1500;
-/// Bytes that headers and encryption add to a request.
 const OVERHEAD: usize = 150;
 /// Limits how long a request is paced, because meanwhile its congestion signals go stale and the
 /// servers must buffer it.
 const PACING_MAX: Duration = Duration::from_millis(20);
-/// Queueing delay at which a single SACK round trip indicates overload. One 64 kB request causes
-/// less than this on a 20 Mbit/s link.
+/// Queueing delay at which a single inquiry round trip indicates overload. One 64 kB request causes
+/// less on a 20 Mbit/s link.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
-/// Minimum losses in one flight that indicate a queue overflow rather than random loss.
 const OVERFLOW_PACKETS: usize = 4;
 /// How long a queue is assumed to persist after a congestion signal.
 const MEMORY: Duration = Duration::from_secs(1);
-/// Hold time from which the client reports a backlog to the servers.
 const HELD_LONG: Duration = Duration::from_millis(100);
-/// After queueing on a path with a confirmed base delay, extra delay on a new path also counts as
-/// queueing for this long.
+/// For this long after a measured path sees queueing, extra delay on new paths counts as queueing
+/// too.
 const CONFIRMED_FOR: Duration = Duration::from_millis(250);
 /// Extra delay that is attributed to jitter rather than queueing while the window is small.
 const JITTER: Duration = Duration::from_millis(8);
-/// Minimum duration of a burst, whose requests may queue behind each other on the client's link
-/// even though it is idle between bursts.
+/// Minimum duration of a burst: a group of requests that may queue behind each other on an
+/// otherwise idle link.
 const BURST: Duration = TARGET_DELAY;
 /// Caps a burst, because only its first request can reveal a queue.
 const BURST_MAX: Duration = Duration::from_millis(20);
 /// Time per byte at 20 Mbit/s. On slower links, one packet takes up most of the target delay.
 const BYTE_TIME: Duration = Duration::from_nanos(400);
-/// Maximum number of paths to track. The oldest is evicted first.
 const PATHS_MAX: usize = 16;
 
-/// Whether a request has one packet or several.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Length {
     Short,
@@ -63,7 +55,6 @@ pub(crate) enum Length {
 }
 
 impl Length {
-    /// Estimates the packet count for a body of `len` bytes.
     pub(crate) const fn packets(len: usize, config: &ClientConfig) -> usize {
         (len + OVERHEAD).div_ceil(config.packet_max)
     }
@@ -76,7 +67,6 @@ impl Length {
         }
     }
 
-    /// Largest body that fits in a single packet, in bytes.
     pub(crate) const fn short_max(config: &ClientConfig) -> usize {
         config.packet_max.saturating_sub(OVERHEAD)
     }
@@ -89,7 +79,6 @@ pub(crate) struct Claim {
     bytes: usize,
     /// Time from the first to the last packet of the initial transmission.
     paced: Duration,
-    /// Whether the request continued a burst rather than starting one.
     follows: bool,
 }
 
@@ -114,17 +103,13 @@ impl Claim {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) from: Address,
-    /// When the first packet of the request was first sent.
     pub(crate) sent: Instant,
-    /// When the first packet of the reply arrived.
     pub(crate) arrived: Instant,
     pub(crate) timing: Option<Timing>,
-    /// Number of operations that the response completes.
     pub(crate) operations: usize,
-    /// Mean size of their replies, in bytes.
     pub(crate) len: usize,
-    /// If so, the RTT may be overestimated. Such a sample can slow the client down, but isn't
-    /// evidence that missing replies are due to overload.
+    /// If set, the RTT may be too high, so the sample can slow the client down but doesn't count as
+    /// evidence of overload.
     pub(crate) was_retransmitted: bool,
     /// Extra unicast copies of each packet, for nodes that multicast doesn't reach.
     pub(crate) copies: usize,
@@ -140,9 +125,7 @@ pub(crate) struct Flight {
 /// The client's own packets that a request may have queued behind.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ahead {
-    /// Whether earlier requests were sent in the same [`BURST`].
     has_requests: bool,
-    /// Upper estimate of the time to send the unicast copies of the first packet.
     copies: Duration,
 }
 
@@ -156,7 +139,6 @@ struct Path {
     is_measured: bool,
 }
 
-/// The congestion windows and the signals that drive them.
 #[derive(Debug)]
 pub(crate) struct Congestion {
     /// If `false`, every request is admitted and nothing is counted.
@@ -164,12 +146,10 @@ pub(crate) struct Congestion {
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
-    /// Difference between the largest and smallest base delay.
     spread: Duration,
-    /// Time of the latest round trip on a confirmed path, if it saw queueing. Only the first
-    /// request of a burst sets this, but any request can clear it.
+    /// When a measured path last saw queueing at the start of a burst. Cleared by any round trip
+    /// without queueing.
     waited: Option<Instant>,
-    /// The latest [burst](BURST).
     burst: Range<Instant>,
     operations: usize,
     /// Bytes in flight, indexed by [`Length`].
@@ -183,16 +163,11 @@ pub(crate) struct Congestion {
     /// RTT used for pacing: `measured`, or the flight time of an operation that was abandoned since
     /// the last reply.
     round_trip: Duration,
-    /// Last retransmission timeout or detected loss.
     lost: Option<Instant>,
-    /// Last sign of a queue in the network.
     link_queue: Option<Instant>,
-    /// Whether the most recently sent operation was held for at least [`HELD_LONG`].
     has_held_long: bool,
-    /// Last marked reply, DROP, or network queueing on a request that wasn't retransmitted.
     overloaded: Option<Instant>,
-    /// When an operation in flight was last abandoned.
-    gave_up: Option<Instant>,
+    last_abandoned_at: Option<Instant>,
 }
 
 impl Congestion {
@@ -223,7 +198,7 @@ impl Congestion {
             link_queue: None,
             has_held_long: false,
             overloaded: None,
-            gave_up: None,
+            last_abandoned_at: None,
         }
     }
 
@@ -231,7 +206,6 @@ impl Congestion {
         self.is_enabled
     }
 
-    /// Size of the `nodes` window, in operations.
     pub(crate) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
     }
@@ -242,7 +216,6 @@ impl Congestion {
         self.spread
     }
 
-    /// Returns whether a request with a body of `len` bytes may be sent now.
     #[inline]
     pub(crate) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
         if !self.is_enabled {
@@ -264,7 +237,6 @@ impl Congestion {
             || self.bytes[claim.length as usize] > self.network.size()
     }
 
-    /// Returns when requests of this `length` may be sent again.
     pub(crate) const fn resume(&self, length: Length) -> Instant {
         self.resume[length as usize]
     }
@@ -286,8 +258,8 @@ impl Congestion {
             return None;
         }
 
-        let follows = now < self.burst.end;
-        if !follows {
+        let continues_burst = now < self.burst.end;
+        if !continues_burst {
             self.burst = now..now + BURST;
         }
 
@@ -295,15 +267,16 @@ impl Congestion {
             length,
             bytes: self.cost(len),
             paced: Duration::ZERO,
-            follows,
+            follows: continues_burst,
         };
         if length == Length::Long {
-            // Long requests extend the burst, because they occupy a slow link for longer. Replies
-            // from near and far nodes arrive in clumps, so the next requests queue behind each
-            // other even without congestion.
-            let starts = if follows { self.burst.end } else { now };
-            let ends = starts + BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
-            self.burst.end = ends.clamp(self.burst.end, self.burst.start + BURST_MAX);
+            // Extend the burst by the time that this request occupies a slow link. Replies arrive
+            // in clumps, so the next requests can queue behind it even without congestion.
+            let link_free_at = if continues_burst { self.burst.end } else { now };
+            let send_time = BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
+            let latest_end = self.burst.start + BURST_MAX;
+            self.burst.end = (link_free_at + send_time).clamp(self.burst.end, latest_end);
+
             claim.paced = self.pacing(claim, deadline.since(now));
         }
 
@@ -312,17 +285,17 @@ impl Congestion {
         Some(claim)
     }
 
-    /// Returns the time over which to spread a request's packets, given the time `left` until its
-    /// deadline. It comes out of the pause that would follow the request anyway.
+    /// Returns the time over which to spread a request's packets. This time is deducted from the
+    /// pause after the request, so it costs no throughput.
     #[inline]
-    pub(crate) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
+    pub(crate) fn pacing(&self, claim: Claim, time_left: Duration) -> Duration {
         match claim.length {
             Length::Short => Duration::ZERO,
             Length::Long => self
                 .network
                 .pause(claim.bytes, self.round_trip)
                 .min(PACING_MAX)
-                .min(left / 4),
+                .min(time_left / 4),
         }
     }
 
@@ -346,9 +319,9 @@ impl Congestion {
             was_retransmitted,
             copies,
         } = sample;
-        let for_all_operations = |one: InFlight| InFlight {
-            cost: one.cost * operations,
-            ..one
+        let for_all_operations = |single: InFlight| InFlight {
+            cost: single.cost * operations,
+            ..single
         };
         let node_queue = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
@@ -356,6 +329,7 @@ impl Congestion {
             has_requests: claim.is_some_and(|claim| claim.follows),
             copies: BYTE_TIME * (copies * bytes.min(PACKET)) as u32,
         };
+        // Subtracting the time spent in the servers leaves the network's share of the round trip.
         let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.held()));
         let network_queue = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
 
@@ -396,7 +370,7 @@ impl Congestion {
         }
     }
 
-    /// Updates the network window after a pull or SACK round trip with `from`.
+    /// Updates the network window after the round trip of a pull or inquiry.
     ///
     /// `arrived` is `None` if the round trip says nothing about the network. `pulled` counts the
     /// other pulled packets still in flight.
@@ -432,8 +406,8 @@ impl Congestion {
         let is_overflow = lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets;
         if is_overflow {
             self.network.refused(now, message);
-        } else if let Some(spare) = self.network.size().checked_sub(claim.bytes) {
-            let cost = spare.min(lost * PACKET);
+        } else if let Some(headroom) = self.network.size().checked_sub(claim.bytes) {
+            let cost = headroom.min(lost * PACKET);
             self.network.lost(now, InFlight { cost, ..message });
         }
     }
@@ -441,6 +415,7 @@ impl Congestion {
     /// Returns how many lost packets of a request may be retransmitted in one round.
     pub(crate) fn round_allowance(&mut self, now: Instant) -> usize {
         let size = self.network.size();
+        // Called only to mark the sender as window-limited, so that the window can grow.
         self.network.admits(now, size, PACKET);
         (size / PACKET).max(1)
     }
@@ -450,10 +425,10 @@ impl Congestion {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Returns how much longer to wait for a reply after `node` answered the SACK `sent` earlier by
-    /// saying that it holds no packets of the request.
+    /// Returns how much longer to wait for a reply after `node` answered an inquiry, sent at
+    /// `sent`, by reporting that it holds no packets of the request.
     ///
-    /// The wait grows with that round trip's queueing delay, because the log entry, its
+    /// The wait grows with the inquiry's queueing delay, because the log entry, its
     /// acknowledgements and the reply all cross the same queue, and may be dropped repeatedly.
     pub(crate) fn await_reply(
         &mut self,
@@ -465,9 +440,9 @@ impl Congestion {
         let path = self.paths.iter().find(|path| path.node == node);
         let round_trip = now.since(sent);
         let base = path.and_then(|path| path.delay.base());
-        let queue = round_trip.saturating_sub(base.unwrap_or(round_trip));
+        let queue_delay = round_trip.saturating_sub(base.unwrap_or(round_trip));
 
-        if queue > LONG_QUEUE {
+        if queue_delay > LONG_QUEUE {
             self.overloaded = Some(now);
             let message = InFlight {
                 sent,
@@ -475,36 +450,37 @@ impl Congestion {
             };
             self.network.refused(now, message);
         }
-        (round_trip * 2 + queue * 16).min(PAUSE_MAX)
+        (round_trip * 2 + queue_delay * 16).min(PAUSE_MAX)
     }
 
-    /// Records a DROP for an operation that was sent at `sent`.
     pub(crate) fn dropped(&mut self, now: Instant, sent: Instant) {
         self.overloaded = Some(now);
         self.nodes.refused(now, self.in_nodes(sent));
     }
 
-    /// Treats a missed deadline as congestion, because badly lagging servers give no other signal.
-    pub(crate) fn gave_up(
+    /// Records an operation that missed its deadline. This counts as congestion, because badly
+    /// lagging servers give no other signal.
+    pub(crate) fn on_abandoned(
         &mut self,
         now: Instant,
         claim: Claim,
         sent: Instant,
         rng: &mut impl Rng,
     ) {
-        self.gave_up = Some(now);
+        self.last_abandoned_at = Some(now);
         // Pauses scale with the RTT, which would keep its pre-overload value if replies stopped.
         self.round_trip = now.since(sent);
 
-        // The first abandoned operation causes no pause, because the next one has to fence it.
+        // Count at least two operations in flight, so that the first halving causes no pause. The
+        // next operation must go out to fence the abandoned one.
         let message = self.in_nodes(sent);
         let total = message.total.max(2 * OPERATION);
         self.nodes.refused(now, InFlight { total, ..message });
         self.pause(now, claim, 1, rng);
     }
 
-    /// Records an operation's first retransmission timeout. `is_silent` means that nothing was
-    /// answered since it was `sent`, so more than one datagram may be missing.
+    /// Shrinks the windows after an operation's first retransmission timeout. `is_silent` means
+    /// that nothing has been answered since it was `sent`.
     pub(crate) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
         self.lost = Some(now);
         self.network.lost(now, self.in_network(claim, sent));
@@ -513,7 +489,6 @@ impl Congestion {
         }
     }
 
-    /// Frees the combined `claim` of that many finished `operations`.
     #[inline]
     pub(crate) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;
@@ -523,13 +498,13 @@ impl Congestion {
     /// Pauses sending if a request exceeded a whole window. `claim` is per operation.
     #[inline]
     fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
-        let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
+        let nodes_pause = self.nodes.pause(operations * OPERATION, self.round_trip);
         let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(OVERHEAD);
-        let for_network = self
+        let network_pause = self
             .network
             .pause(bytes, self.round_trip)
             .saturating_sub(claim.paced);
-        if for_nodes.is_zero() && for_network.is_zero() {
+        if nodes_pause.is_zero() && network_pause.is_zero() {
             return;
         }
 
@@ -537,9 +512,9 @@ impl Congestion {
         let jitter = rng.random_range(512..1536);
         for (resume, length) in self.resume.iter_mut().zip([Length::Short, Length::Long]) {
             let pause = if length == claim.length {
-                for_nodes.max(for_network)
+                nodes_pause.max(network_pause)
             } else {
-                for_nodes
+                nodes_pause
             };
             *resume = (*resume).max(now + pause * jitter / 1024);
         }
@@ -572,10 +547,9 @@ impl Congestion {
     }
 
     pub(crate) fn has_given_up(&self, since: Instant) -> bool {
-        self.gave_up >= Some(since)
+        self.last_abandoned_at >= Some(since)
     }
 
-    /// Checks the in-flight totals against each request's claim and operation count.
     pub(crate) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let mut operations = 0;
         let mut bytes = [0; 2];
@@ -622,12 +596,11 @@ impl Congestion {
         }
     }
 
-    /// Records the network `delay` of a round trip, and returns the excess if the client should
-    /// slow down. `bytes` is the size of the request.
+    /// Records the network `delay` of a round trip, and returns the excess delay if the client
+    /// should slow down.
     ///
-    /// `ahead` describes the client's own earlier packets, which may explain part of the delay.
-    /// `bytes` is the request's size: if the congestion window is small compared with it, and
-    /// nothing was lost, more delay is tolerated.
+    /// `bytes` is the size of the request, and `ahead` describes the client's own earlier packets,
+    /// which may explain part of the delay.
     fn observe(
         &mut self,
         now: Instant,
@@ -645,10 +618,10 @@ impl Congestion {
         // Discount our own unicast copies, or a single client without multicast would use only a
         // quarter of a slow link. They take no time on a fast link, so never go below the base.
         let old_base = self.paths[index].delay.base();
-        let behind_copies = old_base.map_or(Duration::ZERO, |base| {
+        let copies_delay = old_base.map_or(Duration::ZERO, |base| {
             delay.saturating_sub(base).min(ahead.copies)
         });
-        let excess = self.paths[index].delay.observe(now, delay - behind_copies);
+        let excess = self.paths[index].delay.observe(now, delay - copies_delay);
         if self.paths[index].delay.base() != old_base {
             let bases = || self.paths.iter().filter_map(|path| path.delay.base());
             self.spread = match (bases().max(), bases().min()) {
@@ -674,14 +647,19 @@ impl Congestion {
             return None;
         }
 
-        // Jitter looks like other clients' queueing, so without loss only a long queue slows a slow
-        // client further. Otherwise a single client on a radio link gets 2 % of its capacity.
-        let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
-        let is_slow = self.network.size() <= PACKET.max(bytes / 4) && !has_lost;
-        let jitter = if is_slow { JITTER } else { Duration::ZERO };
+        // Jitter looks like queueing. If the window is already small and nothing was lost, tolerate
+        // more of it, or a single client on a radio link would get only 2 % of the capacity.
+        let has_recent_loss = self.lost.is_some_and(|at| now.since(at) < MEMORY);
+        let is_window_small = self.network.size() <= PACKET.max(bytes / 4) && !has_recent_loss;
+        let jitter = if is_window_small {
+            JITTER
+        } else {
+            Duration::ZERO
+        };
         excess.checked_sub(base / 2 + jitter)
     }
 
+    /// Starts tracking the path to `node`, evicting the oldest if necessary, and returns its index.
     #[cold]
     fn add_path(&mut self, node: Address) -> usize {
         if self.paths.len() == PATHS_MAX {

@@ -1,5 +1,3 @@
-//! Client counters.
-
 use crate::reassembly::Rejects;
 
 crate::counters! {

@@ -1,5 +1,3 @@
-//! Operations waiting to be sent: scheduling and load shedding.
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -20,7 +18,6 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 struct Entry {
     class: Class,
     operation: Operation,
-    /// When the operation's timer fires.
     wake: Instant,
 }
 
@@ -33,9 +30,7 @@ pub(crate) struct Held {
     queues: [VecDeque<Entry>; 2],
     /// One per operation, earliest first.
     timers: VecDeque<(Instant, Ticket)>,
-    /// Arbitrates between short and long operations.
     turns: Turns,
-    /// Whether congestion control blocked the last attempt to send.
     is_held_back: bool,
 }
 
@@ -75,32 +70,30 @@ impl Held {
         sender: &mut Sender,
         config: &ClientConfig,
     ) -> Option<Ticket> {
-        let [short, long] = [Length::Short, Length::Long].map(|length| {
+        let mut candidate = |length| {
             let (class, operation) = self.oldest_of(length)?;
             let len = operation.body.len();
             if !sender.admits(now, class, length, len, config) {
                 return None;
             }
             Some((operation.ticket, len))
-        });
-        let Some((long, len)) = long else {
-            return short.map(|(short, _)| short);
+        };
+        let short = candidate(Length::Short).map(|(ticket, _)| ticket);
+        let Some((long, long_len)) = candidate(Length::Long) else {
+            return short;
         };
 
-        match short {
-            // Older short operations use up turns too. Otherwise a long one would become the oldest
-            // just before being shed, and still have to wait for its turn.
-            Some((short, _))
-                if short < long || self.turns.may_overtake(Length::packets(len, config)) =>
-            {
-                self.turns.on_overtaken();
-                Some(short)
-            }
-            _ => {
-                self.turns.on_large_sent();
-                Some(long)
-            }
+        if let Some(short) = short
+            && (short < long || self.turns.may_overtake(Length::packets(long_len, config)))
+        {
+            // Count this even if the short operation is older. Otherwise the long one could become
+            // the oldest just before being shed, and still have to wait for its turn.
+            self.turns.on_overtaken();
+            return Some(short);
         }
+
+        self.turns.on_large_sent();
+        Some(long)
     }
 
     pub(crate) fn is_held_back(&self) -> bool {
@@ -111,14 +104,13 @@ impl Held {
         self.is_held_back = is_held_back;
     }
 
-    /// Returns when the earliest pause that is blocking an operation ends.
     #[inline]
     pub(crate) fn pause_end(&self, now: Instant, congestion: &Congestion) -> Option<Instant> {
         if !self.is_held_back {
             return None;
         }
 
-        let end = |length| {
+        let pause_end_for = |length| {
             let at = congestion.resume(length);
             if now < at && self.oldest_of(length).is_some() {
                 Some(at)
@@ -126,14 +118,13 @@ impl Held {
                 None
             }
         };
-        match (end(Length::Short), end(Length::Long)) {
+        match (pause_end_for(Length::Short), pause_end_for(Length::Long)) {
             (Some(short), Some(long)) => Some(short.min(long)),
             (short, long) => short.or(long),
         }
     }
 
-    /// Returns an operation that has waited too long, for the caller to remove. `answered` is the
-    /// time of the latest reply.
+    /// Returns an operation that has waited too long, for the caller to remove.
     ///
     /// Operations are shed after half of their timeout under overload, or if one in flight was
     /// recently abandoned. During an outage they wait until their deadline.
@@ -141,7 +132,7 @@ impl Held {
         &mut self,
         now: Instant,
         congestion: &Congestion,
-        answered: Option<Instant>,
+        last_reply_at: Option<Instant>,
         cx: &mut Context,
     ) -> Option<(Ticket, NotExecuted)> {
         loop {
@@ -152,15 +143,15 @@ impl Held {
 
             let since = operation.submitted - cx.config.timeout;
             let may_shed = congestion.is_enabled();
-            let reason = if may_shed && is_overloaded(now, since, congestion, answered, &cx.config)
-            {
-                NotExecuted::Overloaded
-            } else if may_shed && congestion.has_given_up(since) {
-                NotExecuted::NeverSent
-            } else {
-                self.postpone_next();
-                continue;
-            };
+            let reason =
+                if may_shed && is_overloaded(now, since, congestion, last_reply_at, &cx.config) {
+                    NotExecuted::Overloaded
+                } else if may_shed && congestion.has_given_up(since) {
+                    NotExecuted::NeverSent
+                } else {
+                    self.postpone_next();
+                    continue;
+                };
             cx.counters.shed += 1;
             return Some((operation.ticket, reason));
         }
@@ -173,7 +164,6 @@ impl Held {
         Some((wake, &self.queues[queue][position].operation))
     }
 
-    /// Moves the earliest timer to its operation's deadline.
     fn postpone_next(&mut self) {
         let Some((_, ticket)) = self.timers.pop_front() else {
             return;
@@ -215,6 +205,7 @@ impl Held {
         Ok(())
     }
 
+    /// Inserts a timer, keeping the queue sorted.
     fn arm(&mut self, timer: (Instant, Ticket)) {
         match self.timers.back() {
             Some(last) if *last > timer => {
@@ -236,20 +227,19 @@ impl Held {
 
 /// Returns whether operations are being held because of overload rather than an outage.
 ///
-/// A recent reply (`answered`) counts as well as queueing, because no queue forms while the window
-/// is growing. Otherwise old operations would be sent, time out and keep the window small.
+/// A recent reply counts as overload too, because no queue forms while the window is growing.
+/// Otherwise old operations would be sent, time out and keep the window small.
 pub(crate) fn is_overloaded(
     now: Instant,
     since: Instant,
     congestion: &Congestion,
-    answered: Option<Instant>,
+    last_reply_at: Option<Instant>,
     config: &ClientConfig,
 ) -> bool {
     congestion.saw_overload(since.min(now - OVERLOAD_LASTS))
-        || answered.is_some_and(|at| now.since(at) < config.timeout / 4)
+        || last_reply_at.is_some_and(|at| now.since(at) < config.timeout / 4)
 }
 
-/// Binary search with a fast path for the front element.
 fn search<T, K: Ord>(queue: &VecDeque<T>, key: impl Fn(&T) -> K, wanted: K) -> Option<usize> {
     if key(queue.front()?) == wanted {
         Some(0)

@@ -4,7 +4,6 @@ use super::outcome::Ticket;
 
 pub(crate) const RIDS: usize = 1 << 16;
 
-/// Limits the number of concurrent requests.
 pub(crate) const SLOTS_MAX: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 16;
 
@@ -18,7 +17,6 @@ impl RequestId {
         Self(ticket.0 << SLOT_BITS | slot as u64)
     }
 
-    /// Returns the ticket of the operation that started this request.
     pub(crate) const fn ticket(self) -> Ticket {
         Ticket(self.0 >> SLOT_BITS)
     }

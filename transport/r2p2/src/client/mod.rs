@@ -2,18 +2,17 @@
 //!
 //! The client never reads a clock or opens a socket, and derives all randomness from its seed.
 //!
-//! [`Client`] is the public API and decides when to send operations and session requests. It
-//! delegates the rest to these modules, each of which depends only on those below it:
+//! [`Client`] delegates to these modules, each of which depends only on those below it:
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `receiver` | Matches responses to operations, and turns replies into outcomes |
-//! | `held` | Queues operations until there is a session and window space |
-//! | `sender` | Bundles, transmits, retransmits and completes requests |
-//! | `session` | Tracks the open session, its seqs, keep-alives and events |
-//! | `routing` | Chooses destinations, and tracks which nodes multicast reaches |
-//! | `context` | Shared state: configuration, counters, RNG and output queues |
-//! | `request` | A single request, with its operations and packets |
+//! | `receiver` | Turns responses into outcomes |
+//! | `held` | Queues operations that can't be sent yet |
+//! | `sender` | Bundles, transmits and retransmits requests |
+//! | `session` | Tracks seqs, keep-alives and events |
+//! | `routing` | Chooses destinations |
+//! | `context` | Shared state |
+//! | `request` | A single request |
 //! | `congestion` | Congestion windows and pacing |
 
 mod config;
@@ -72,9 +71,8 @@ use session::{Current, Fate, Sessions};
 /// # With sessions
 ///
 /// The first submission opens a session, and operations are held until that completes. Each
-/// operation is assigned a seq when it is first sent and keeps its seq and rid across
-/// retransmissions, so the servers execute it at most once (docs/internals/protocol/sessions.md,
-/// docs/internals/protocol/invariants.md#at-most-once).
+/// operation keeps its seq and rid across retransmissions, so the servers execute it at most once
+/// (docs/internals/protocol/sessions.md, docs/internals/protocol/invariants.md#at-most-once).
 ///
 /// Operations in flight may execute in any order. To order two of them, wait for the first to
 /// complete before submitting the second. Abandoning an operation advances the first unacknowledged
@@ -134,7 +132,6 @@ pub struct Client {
     receiver: Receiver,
     sessions: Sessions,
     cx: Context,
-    /// Holds back new operations until the key has been replaced.
     is_changing_key: bool,
 }
 
@@ -173,14 +170,11 @@ impl Client {
         self.submit_since(now, now, class, body)
     }
 
-    /// Like [`submit`](Self::submit), but counts the timeout from `since`.
+    /// Like [`submit`](Self::submit), but counts the timeout from `since`, for an operation that
+    /// has already waited in the caller's queue.
     ///
-    /// Use this if the operation has already waited in the caller's queue. If half of the timeout
-    /// has passed, it fails as not executed rather than being sent close to its deadline.
-    ///
-    /// # Errors
-    ///
-    /// See [`submit`](Self::submit).
+    /// If half of the timeout has passed, the operation fails as not executed rather than being
+    /// sent close to its deadline.
     pub fn submit_since(
         &mut self,
         now: Instant,
@@ -770,7 +764,6 @@ impl Client {
         }
     }
 
-    /// Sends as many held operations as the session and congestion control allow.
     fn send_held(&mut self, now: Instant) {
         self.held.set_held_back(false);
         while self.held.len() > 0 && self.prepare_to_send(now) {
@@ -786,12 +779,11 @@ impl Client {
         }
     }
 
-    /// Fails held operations that have waited too long.
     fn shed(&mut self, now: Instant) {
-        let answered = self.receiver.answered();
+        let last_reply_at = self.receiver.answered();
         while let Some((ticket, reason)) =
             self.held
-                .next_to_shed(now, self.sender.congestion(), answered, &mut self.cx)
+                .next_to_shed(now, self.sender.congestion(), last_reply_at, &mut self.cx)
         {
             self.end_held(ticket, reason);
         }
@@ -803,6 +795,7 @@ impl Client {
             return false;
         };
 
+        // Stop opening a session if no operation is left to use it.
         if let Some(opening) = self.sessions.table.opening()
             && self.held.len() == 0
         {
@@ -829,7 +822,8 @@ impl Client {
     fn obtain_session(&mut self, now: Instant) {
         match self.sessions.table.current() {
             Current::Opening(_) => return,
-            // Closing clears the inbox, which would discard the next session's events.
+            // Wait for the close to finish: it clears the inbox, which would discard the new
+            // session's events.
             Current::Closed
                 if guard!(
                     "client-opening-while-closing",
@@ -839,9 +833,8 @@ impl Client {
                 return;
             }
             Current::Closed => {}
-            // Leases may depend on the session, and only the servers know whether it has ended.
-            // Replacing it would drop the client's locks when only the keep-alive replies were
-            // lost.
+            // Keep the session, because only the servers know whether it has ended. Replacing it
+            // would drop the client's locks even if only the keep-alive replies were lost.
             Current::Open(client) if self.cx.config.session_expiry.is_some() => {
                 if !self.is_updating() {
                     self.send_update(now, client, Fate::KeepAlive);
@@ -886,22 +879,28 @@ impl Client {
         }
     }
 
-    /// Makes progress on a pending [`renew`](Self::renew).
+    /// Drives a pending [`renew`](Self::renew): finishes it once the servers have seen the session
+    /// in use, and otherwise sends a keep-alive or opens a session.
     fn drive_renewal(&mut self, now: Instant) {
-        if self.sessions.table.used() >= self.sessions.updates.renewal() {
+        let is_confirmed = self.sessions.table.used() >= self.sessions.updates.renewal();
+        if is_confirmed {
             self.sessions.updates.set_renewal(None);
-        } else if let Some(client) = self.session() {
-            if !self.is_updating() {
-                self.send_update(now, client, Fate::KeepAlive);
+            return;
+        }
+
+        match self.session() {
+            Some(_) if self.is_updating() => {}
+            Some(client) => self.send_update(now, client, Fate::KeepAlive),
+            None => {
+                self.prepare_to_send(now);
             }
-        } else {
-            self.prepare_to_send(now);
         }
     }
 
-    fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
-        let nonce = self.cx.nonces.next_update();
-        let (role, body) = self.sessions.updates.compose(client, nonce, fate);
+    /// Sends a session update: a keep-alive or a close, which also acknowledges events.
+    fn send_update(&mut self, now: Instant, client: u64, kind: Fate) {
+        let number = self.cx.nonces.next_update();
+        let (role, body) = self.sessions.updates.compose(client, number, kind);
         let deadline = now + self.cx.config.timeout;
         let operation = self.cx.new_operation(body, now, deadline);
 
@@ -914,11 +913,10 @@ impl Client {
             &self.sessions,
             &mut self.cx,
         );
-        self.sessions.updates.sent(now, id, fate);
+        self.sessions.updates.sent(now, id, kind);
     }
 
-    /// Asks the servers to end the open session.
-    fn end_session(&mut self, now: Instant, fate: Fate) {
+    fn end_session(&mut self, now: Instant, kind: Fate) {
         self.sessions.updates.set_renewal(None);
         let Some(client) = self.session() else { return };
 
@@ -930,7 +928,7 @@ impl Client {
         }
 
         self.sessions.table.leave(client);
-        self.send_update(now, client, fate);
+        self.send_update(now, client, kind);
     }
 
     /// Drops the session and completes everything in flight, except admin requests, as unknown.
@@ -946,15 +944,14 @@ impl Client {
         }
     }
 
-    /// Returns the earliest timer and a label for it.
     fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
-        let partial = self
+        let reassembly_timer = self
             .cx
             .reassembler
             .next_expiry()
-            .map(|at| (at, "forget partial reply"));
-        let mut next = match (self.sender.requests().next_timer(), partial) {
-            (Some(request), Some(partial)) => request.min(partial),
+            .map(|at| (at, "forget reassembly_timer reply"));
+        let mut next = match (self.sender.requests().next_timer(), reassembly_timer) {
+            (Some(request), Some(reassembly_timer)) => request.min(reassembly_timer),
             (Some(timer), None) | (None, Some(timer)) => timer,
             (None, None) => (Instant::FAR_FUTURE, "nothing outstanding"),
         };

@@ -1,5 +1,3 @@
-//! The client's input and output types.
-
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -102,7 +100,6 @@ impl Outcome {
     }
 }
 
-/// Parses the limit in a TOO LARGE reply.
 fn stated_limit(body: &[u8]) -> Option<usize> {
     let limit = u64::from_be_bytes(body.try_into().ok()?);
     Some(usize::try_from(limit).unwrap_or(usize::MAX))

@@ -1,5 +1,3 @@
-//! Matches responses to the operations in flight, and turns their replies into outcomes.
-
 use bytes::Bytes;
 
 use super::context::{Context, Datagram};
@@ -34,22 +32,21 @@ pub struct NewestEntry {
     pub index: u64,
 }
 
-/// Processes responses and tracks what they reveal about the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
     newest: Option<NewestEpoch>,
     newest_entry: NewestEntry,
-    /// Cleared when the servers reply again.
     refusal: Option<KeyRefusal>,
     /// Body of the reply that opened the last session. If not empty, it explains why the servers
     /// will reject the session's operations.
     rejection: Bytes,
-    /// Time of the latest reply to an operation in a session.
     answered: Option<Instant>,
     has_opened_session: bool,
 }
 
 impl Receiver {
+    /// Matches a response packet to an operation in flight, and completes the operation once its
+    /// whole reply has arrived.
     #[inline]
     pub(crate) fn handle_response(
         &mut self,
@@ -79,21 +76,21 @@ impl Receiver {
             return;
         }
 
-        let position = |request: &Request| request.position_matching(extensions);
+        let position_in = |request: &Request| request.position_matching(extensions);
         let found = if is_own_cluster {
-            sender.requests().find_rid(header.rid, position)
+            sender.requests().find_rid(header.rid, position_in)
         } else {
             None
         };
-        let Some((id, index)) = found else {
+        let Some((id, position)) = found else {
             handle_unmatched(datagram, is_own_cluster, sender, sessions, cx);
             return;
         };
 
-        let (id, began) = sender.record_reply(id, index, arrived);
+        let (id, first_arrival) = sender.record_reply(id, position, arrived);
         let response = |extensions, len| Response {
             now,
-            arrived: began,
+            arrived: first_arrival,
             from,
             extensions,
             operations: 1,
@@ -153,7 +150,8 @@ impl Receiver {
         self.has_opened_session
     }
 
-    /// Handles a packet with several replies, whose congestion and routing signals count once.
+    /// Completes the operations answered by a bundle of replies. The packet's congestion and
+    /// routing signals are applied only once.
     fn handle_shared_reply(
         &mut self,
         datagram: &Datagram<'_>,
@@ -180,25 +178,25 @@ impl Receiver {
 
         let body = Bytes::copy_from_slice(payload);
         let reply_max = cx.config.reply_max;
-        let position = |request: &Request, item: &Item| {
+        let position_in = |request: &Request, item: &Item| {
             if item.rid != request.rid() || item.body.len() > reply_max {
                 return None;
             }
             request.position_of(session.client, session.seq + u64::from(item.offset))
         };
 
-        let mut next = items.next();
-        let mut left = count;
+        let mut next_item = items.next();
+        let mut items_left = count;
         let mut is_first = true;
         // Direct reads of several bundles may share the packet.
-        while let Some(item) = &next {
+        while let Some(item) = &next_item {
             let Some((id, _)) = sender
                 .requests()
-                .find_rid(item.rid, |request| position(request, item))
+                .find_rid(item.rid, |request| position_in(request, item))
             else {
                 cx.counters.responses_late += 1;
-                next = items.next();
-                left -= 1;
+                next_item = items.next();
+                items_left -= 1;
                 continue;
             };
 
@@ -210,21 +208,20 @@ impl Receiver {
                 operations: count,
                 len: item.body.len(),
             };
-            sender.record_answered(id, left);
+            sender.record_answered(id, items_left);
             if is_first {
                 is_first = false;
                 self.apply_signals(id, &response, sender, sessions, cx);
             }
             self.complete_operations(id, &response, sender, sessions, cx, |request| {
-                let index = position(request, next.as_ref()?)?;
-                left -= 1;
-                let item = std::mem::replace(&mut next, items.next())?;
+                let index = position_in(request, next_item.as_ref()?)?;
+                items_left -= 1;
+                let item = std::mem::replace(&mut next_item, items.next())?;
                 Some((index, item.status, body.slice(item.body)))
             });
         }
     }
 
-    /// Handles a complete reply to the only operation of request `id`.
     #[expect(
         clippy::too_many_arguments,
         reason = "the parts of the client are borrowed separately"
@@ -257,6 +254,8 @@ impl Receiver {
         }
     }
 
+    /// Makes the session that the servers granted the current one, unless the reply is an error or
+    /// reuses a known id.
     fn handle_session_opened(
         &mut self,
         id: RequestId,
@@ -285,7 +284,8 @@ impl Receiver {
         sender.end_request(id, &Outcome::Unknown, sessions, cx);
     }
 
-    /// Applies the response's membership, routing and congestion signals.
+    /// Applies the response's membership, routing and congestion signals, and returns the request's
+    /// role if it's still in flight.
     #[inline]
     fn apply_signals(
         &mut self,
@@ -317,7 +317,7 @@ impl Receiver {
         }
     }
 
-    /// A replacement cluster may be at a lower index.
+    /// Tracks the highest log index, starting over if the cluster was replaced.
     #[inline]
     fn update_entry(&mut self, cluster: u64, index: u64) {
         if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
@@ -356,16 +356,17 @@ impl Receiver {
         };
         let request_max = cx.config.request_max;
 
-        let mut ordered = None;
+        let mut ordered_seq = None;
         let mut has_expired = false;
         sender.end(id, entry_index, Some(from), sessions, cx, |request| {
             let (position, status, body) = next(request)?;
             has_expired |= status == Some(ReplyStatus::Expired);
             if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
-                ordered = Some(request.operations()[position].seq);
+                ordered_seq = Some(request.operations()[position].seq);
             }
 
-            // The servers don't store details per session, so only the opening reply has them.
+            // The full reason for a refusal is only sent when the session opens, so use that if it
+            // extends this reply's.
             let has_details =
                 status == Some(ReplyStatus::Refused) && self.rejection.starts_with(&body);
             let body = if has_details {
@@ -398,9 +399,9 @@ impl Receiver {
                 if let Some(index) = entry_index {
                     self.update_entry(cx.cluster, index);
                 }
-                // Check for any direct transmission: its reply may arrive after a resend to the
-                // group.
-                if let Some(seq) = ordered
+                // A direct read has no log entry, and its reply may arrive even after a resend to
+                // the group.
+                if let Some(seq) = ordered_seq
                     && !guard!("client-direct-read-not-ordered", was_direct)
                 {
                     sessions.table.ordered(client, seq, sent);
@@ -421,7 +422,8 @@ impl Receiver {
     }
 }
 
-/// Handles a response that matches no operation in flight, such as a probe reply.
+/// Handles a response that matches no operation in flight: it answers a probe, or else is counted
+/// as late, unknown or mismatched.
 fn handle_unmatched(
     datagram: &Datagram<'_>,
     is_own_cluster: bool,
@@ -435,11 +437,11 @@ fn handle_unmatched(
         return;
     }
 
-    let was_sent = |named: wire::Session| {
+    let was_sent = |wire_session: wire::Session| {
         sessions
             .table
-            .get(named.client)
-            .is_some_and(|session| session.was_allocated(named.seq))
+            .get(wire_session.client)
+            .is_some_and(|session| session.was_allocated(wire_session.seq))
     };
     let same_rid = sender.requests().find_rid(header.rid, |_| Some(0));
     guard!(

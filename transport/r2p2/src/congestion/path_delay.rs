@@ -3,7 +3,6 @@ use std::time::Duration;
 use super::{StandingQueue, TARGET_DELAY};
 use crate::Instant;
 
-/// Minimum length of a measurement period.
 const PERIOD: Duration = Duration::from_millis(50);
 /// Periods after which a steady extra delay is treated as propagation delay.
 const STEADY_PERIODS: u32 = 4;
@@ -26,11 +25,8 @@ pub struct PathDelay {
 #[derive(Clone, Copy, Debug)]
 struct Trend {
     period_start: Instant,
-    /// Minimum RTT in the current period.
     period_min: Duration,
-    /// Completed periods.
     periods: u32,
-    /// Minimum RTT over all completed periods.
     overall_min: Duration,
     /// Consecutive periods whose minimum RTT was close to `steady_rtt`.
     steady_periods: u32,
@@ -38,8 +34,8 @@ struct Trend {
 }
 
 impl PathDelay {
-    /// Starts from the `base` of a similar path, so that a first sample inflated by queueing isn't
-    /// mistaken for the base.
+    /// Creates a path with the `base` of a similar one, so that a first sample inflated by queueing
+    /// isn't mistaken for the base.
     pub fn with_base(base: Option<Duration>) -> Self {
         Self {
             base,
@@ -66,11 +62,11 @@ impl PathDelay {
         }
 
         let trend = self.trend.get_or_insert(Trend::new(now, round_trip));
-        let Some(base) = trend.observe(now, round_trip) else {
+        let Some(new_base) = trend.observe(now, round_trip) else {
             return excess;
         };
         *self = Self {
-            base: Some(base),
+            base: Some(new_base),
             ..Self::default()
         };
         None
@@ -100,7 +96,8 @@ impl Trend {
         }
     }
 
-    /// Returns a new base once the extra delay has lasted too long to be a queue.
+    /// Records an RTT sample. Returns a new base delay once the extra delay has lasted too long to
+    /// be a queue.
     fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let min_rtt = self.period_min;
         if now.since(self.period_start) < PERIOD {

@@ -3,7 +3,6 @@
 /// Both kinds get an equal share of packets: a message of n packets is overtaken at most n times.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turns {
-    /// Times the next multi-packet message has been overtaken.
     passed: usize,
 }
 

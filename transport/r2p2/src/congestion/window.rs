@@ -57,9 +57,7 @@ pub struct Window {
     min: f64,
     max: f64,
     size: f64,
-    /// When the window last limited the sender.
     filled: Option<Instant>,
-    /// Time of the last decrease due to queueing or a refusal.
     shrunk: Option<Instant>,
     loss: Option<LossEpisode>,
 }
@@ -107,26 +105,27 @@ impl Window {
         fits || in_flight == 0
     }
 
-    /// Records an acknowledgement. `queue` is the excess delay of the standing queue that the
-    /// message met, if any.
+    /// Shrinks the window if the acknowledged message met a standing queue, whose excess delay is
+    /// `queue`, and otherwise grows it.
     #[inline]
     pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
         if let Some(excess) = queue {
             let round_trip = now.since(message.sent).max(TARGET_DELAY);
-            let share = excess.as_secs_f64() / round_trip.as_secs_f64();
+            let queue_share = excess.as_secs_f64() / round_trip.as_secs_f64();
 
-            // A sender of a few small messages contributes little to the queue but samples it
-            // often. Unweighted, it would pause before senders of large messages had slowed down.
+            // Weight the decrease by how much is in flight. A sender of a few small messages adds
+            // little to the queue but samples it often, and would otherwise be the first to pause.
             let weight = if self.size > message.cost as f64 {
                 (message.total as f64 / self.unit).min(1.0)
             } else {
                 1.0
             };
-            self.shrink(now, message, 1.0 - share.min(0.5) * weight);
+            self.shrink(now, message, 1.0 - queue_share.min(0.5) * weight);
             return;
         }
 
         let cost = message.cost as f64;
+        // Only grow if the window has limited the sender since this message was sent.
         if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) {
             return;
         }
@@ -147,7 +146,8 @@ impl Window {
         self.shrink(now, message, 0.5);
     }
 
-    /// Records that a message wasn't acknowledged in time.
+    /// Shrinks the window by a message that wasn't acknowledged in time. Losses from the same round
+    /// trip at most halve it.
     pub fn lost(&mut self, now: Instant, message: InFlight) {
         let episode = match self.loss {
             Some(episode) if message.sent < episode.start => episode,
@@ -160,7 +160,8 @@ impl Window {
 
         let cost = message.cost as f64;
         let floor = episode.floor.max(cost).max(self.unit).max(self.min);
-        self.size = self.size.min((self.size - cost).max(floor));
+        let reduced = (self.size - cost).max(floor);
+        self.size = self.size.min(reduced);
     }
 
     /// Returns how long to pause, on top of `round_trip`, if `cost` exceeds the window. At most

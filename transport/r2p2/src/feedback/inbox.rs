@@ -17,11 +17,9 @@ const WORDS: usize = (WINDOW / 64) as usize;
 /// per sender.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Size of each stream's deduplication window, in reports.
     window: u64,
     /// Keyed by sender and epoch.
     streams: BTreeMap<(Address, u64), Stream>,
-    /// Logical clock for LRU eviction.
     serial: u64,
     counters: InboxCounters,
 }
@@ -46,7 +44,6 @@ struct Stream {
     highest: u64,
     /// Bitmap of the window ending at `highest`, indexed by number modulo the window size.
     seen: [u64; WORDS],
-    /// `Inbox::serial` at the last use.
     last_used: u64,
 }
 
@@ -84,10 +81,10 @@ impl Inbox {
     ) {
         let items = payload.chunks_exact(Feedback::LEN);
         let len = items.len() as u64;
-        if !items.remainder().is_empty()
+        let is_malformed = !items.remainder().is_empty()
             || len > answered.count
-            || answered.count >= u64::MAX - WINDOW
-        {
+            || answered.count >= u64::MAX - WINDOW;
+        if is_malformed {
             self.counters.feedback_unreadable += 1;
             return;
         }
@@ -146,21 +143,15 @@ impl Inbox {
         &self.counters
     }
 
-    /// Evicts the sender's least recently used streams beyond `STREAMS_PER_SENDER`.
     fn evict_streams(&mut self, from: Address) {
-        let range = || (from, 0)..=(from, u64::MAX);
-        while self
-            .streams
-            .range(range())
-            .nth(STREAMS_PER_SENDER)
-            .is_some()
-        {
-            let oldest = self
-                .streams
-                .range(range())
-                .min_by_key(|(_, stream)| stream.last_used)
-                .map(|(key, _)| *key);
-            if let Some(oldest) = oldest {
+        let keys = (from, 0)..=(from, u64::MAX);
+        loop {
+            let streams = self.streams.range(keys.clone());
+            if streams.clone().nth(STREAMS_PER_SENDER).is_none() {
+                return;
+            }
+
+            if let Some((&oldest, _)) = streams.min_by_key(|(_, stream)| stream.last_used) {
                 self.streams.remove(&oldest);
             }
         }
@@ -218,8 +209,7 @@ impl Stream {
     }
 }
 
-/// Returns the word index and bit mask of `number` in `Stream::seen`.
 fn bit_position(number: u64, window: u64) -> (usize, u64) {
-    let at = number & (window - 1);
-    ((at / 64) as usize, 1 << (at % 64))
+    let index = number & (window - 1);
+    ((index / 64) as usize, 1 << (index % 64))
 }

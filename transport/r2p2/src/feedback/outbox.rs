@@ -18,11 +18,8 @@ const _: () = assert!(REPEATED < ITEMS_MAX);
 #[derive(Debug)]
 pub struct Outbox {
     epoch: u64,
-    /// Total requests answered, which is also the number of the latest report.
     count: u64,
-    /// Oldest first.
     recent: VecDeque<Feedback>,
-    /// Number of unsent items at the end of `recent`.
     unsent: usize,
     dropped: u64,
 }
@@ -66,10 +63,10 @@ impl Outbox {
     pub fn flush(&mut self, emit: &mut dyn FnMut(Bytes)) {
         while self.unsent > 0 {
             let repeated = (self.recent.len() - self.unsent).min(REPEATED);
-            let fresh = self.unsent.min(ITEMS_MAX - repeated);
+            let new_items = self.unsent.min(ITEMS_MAX - repeated);
             let start = self.recent.len() - self.unsent - repeated;
 
-            self.unsent -= fresh;
+            self.unsent -= new_items;
             let count = self.count - self.unsent as u64;
             let answered = Answered {
                 epoch: self.epoch,
@@ -77,7 +74,7 @@ impl Outbox {
                 registers: false,
                 leaves: false,
             };
-            let items = self.recent.range(start..start + repeated + fresh);
+            let items = self.recent.range(start..start + repeated + new_items);
             emit(write_answered(&answered, items));
         }
 

@@ -42,14 +42,12 @@ pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 pub struct Reassembler {
     limits: ReassemblyLimits,
     digest_key: DigestKey,
-    /// Ordered by [`Slot::renewed`].
+    /// Ordered by expiry time.
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
-    /// Slots held per client key.
     shares: Shares,
     next_serial: Serial,
-    /// Bytes held per client key.
     bytes: Shares,
     counters: ReassemblyCounters,
 }
@@ -230,6 +228,7 @@ impl Reassembler {
 }
 
 impl Reassembler {
+    /// Adds one packet of a multi-packet message to that message's slot.
     pub(crate) fn assemble(
         &mut self,
         now: Instant,
@@ -243,13 +242,9 @@ impl Reassembler {
             Some(&serial) if self.is_restart(now, serial, fragment) => {
                 self.remove(serial);
                 self.counters.restarted += 1;
-                None
+                self.open(now, key)
             }
-            known => known.copied(),
-        };
-
-        let serial = match serial {
-            Some(serial) => serial,
+            Some(&serial) => serial,
             None => self.open(now, key),
         };
         self.add(serial, fragment)
@@ -277,6 +272,7 @@ impl Reassembler {
             return;
         };
 
+        // A new serial moves the slot to the end of the expiry order.
         peer.remove(serial);
         *serial = self.next_serial;
         slot.renewed = now;
@@ -285,7 +281,6 @@ impl Reassembler {
         self.slots.insert(*serial, slot);
     }
 
-    /// Validates a single-packet message and copies its body.
     #[inline]
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
         self.check_single_packet(header, body)?;
@@ -306,7 +301,7 @@ impl Reassembler {
 
     #[inline]
     fn check_digest(&self, extensions: &Extensions, body: &[u8]) -> Result<(), Reject> {
-        let Some(stated) = extensions.digest else {
+        let Some(expected) = extensions.digest else {
             return Ok(());
         };
 
@@ -315,7 +310,7 @@ impl Reassembler {
             .map(|session| (session.client, session.seq));
         if guard!(
             "r2p2-digest-mismatch",
-            digest(&self.digest_key, session, body) != stated
+            digest(&self.digest_key, session, body) != expected
         ) {
             Err(Reject::DigestMismatch)
         } else {
@@ -333,14 +328,13 @@ impl Reassembler {
             return false;
         }
 
-        let differs = slot.has_first() && !slot.too_long && !slot.has_same_first(fragment);
+        let has_other_first = slot.has_first() && !slot.too_long && !slot.has_same_first(fragment);
         guard!(
             "r2p2-stale-partial-message",
             now.since(slot.started) > COPY_AGE_MAX
-        ) || guard!("r2p2-other-first-packet", differs)
+        ) || guard!("r2p2-other-first-packet", has_other_first)
     }
 
-    /// Creates a slot, evicting others if necessary.
     fn open(&mut self, now: Instant, key: Key) -> Serial {
         if let Some(peer) = self.by_peer.get(&key.from)
             && peer.len() >= self.limits.slots_per_peer
@@ -369,6 +363,8 @@ impl Reassembler {
         serial
     }
 
+    /// Stores `fragment` in a slot, subject to the size limits, and returns the message if that
+    /// completes it.
     fn add(&mut self, serial: Serial, fragment: Fragment<'_>) -> Result<Progress, Reject> {
         let limit = self.limits.len_max(fragment.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
@@ -388,9 +384,9 @@ impl Reassembler {
         }
 
         let len = slot.update_layout(fragment);
-        let before = slot.charge();
+        let old_charge = slot.charge();
         let needed = slot.charge_with(fragment, limit);
-        let too_long = if len > limit {
+        let size_error = if len > limit {
             Some(Reject::MessageTooLong { len, limit })
         } else if needed > self.limits.bytes_max {
             Some(Reject::BytesFull {
@@ -400,14 +396,14 @@ impl Reassembler {
         } else {
             None
         };
-        if let Some(reject) = too_long {
+        if let Some(reject) = size_error {
             slot.refuse_rest();
             self.bytes
-                .change(slot.key.client_key, before, slot.charge());
+                .change(slot.key.client_key, old_charge, slot.charge());
             return Err(reject);
         }
 
-        self.make_space(serial, before, needed);
+        self.make_space(serial, old_charge, needed);
         let Some(slot) = self.slots.get_mut(&serial) else {
             return Ok(Progress::Partial);
         };
@@ -419,7 +415,7 @@ impl Reassembler {
         let complete = slot.complete();
         let started = slot.started;
         self.bytes
-            .change(slot.key.client_key, before, slot.charge());
+            .change(slot.key.client_key, old_charge, slot.charge());
 
         let Some((head, body)) = complete else {
             return Ok(if fragment.header.first {
@@ -453,9 +449,9 @@ impl Reassembler {
         ))
     }
 
-    /// Evicts other slots until this one can grow from `before` to `needed` bytes.
-    fn make_space(&mut self, serial: Serial, before: usize, needed: usize) {
-        while self.bytes.total() - before + needed > self.limits.bytes_max {
+    /// Evicts other slots until this one can grow from `old_charge` to `needed` bytes.
+    fn make_space(&mut self, serial: Serial, old_charge: usize, needed: usize) {
+        while self.bytes.total() - old_charge + needed > self.limits.bytes_max {
             let Some(oldest) = self.eviction_candidate(serial, &self.bytes) else {
                 verify!(
                     needed > self.limits.bytes_max,
@@ -470,8 +466,8 @@ impl Reassembler {
 
     /// Picks the oldest slot of a client key with at least average `usage`, or else the oldest of
     /// all.
-    fn eviction_candidate(&self, spared: Serial, usage: &Shares) -> Option<Serial> {
-        let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
+    fn eviction_candidate(&self, excluded: Serial, usage: &Shares) -> Option<Serial> {
+        let mut others = self.slots.iter().filter(|(serial, _)| **serial != excluded);
         let heavy = others
             .clone()
             .find(|(_, slot)| usage.is_heavy(slot.key.client_key));

@@ -41,7 +41,8 @@ impl Key {
         }
     }
 
-    /// Sessionless keys aren't unique, because the sender may reuse the request id.
+    /// Returns whether the key lacks a session, and so may recur when the sender reuses the request
+    /// id.
     pub(super) const fn is_sessionless(&self) -> bool {
         self.session.is_none()
     }
@@ -49,45 +50,35 @@ impl Key {
 
 /// Bytes charged per message for its slot and three tree entries.
 pub(super) const SLOT_COST: usize = 640;
-/// Bytes charged per out-of-order packet, on top of its body.
 pub(super) const WAITING_COST: usize = 64;
 const _: () = assert!(size_of::<Slot>() + 3 * size_of::<Key>() <= SLOT_COST);
 
-/// An incomplete message.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) key: Key,
-    /// When the earliest packet arrived.
     pub(super) started: Instant,
-    /// Start of the expiry timer.
     pub(super) renewed: Instant,
     /// Set once packet 0 has arrived.
     head: Option<MessageHead>,
     first_len: usize,
     /// Packet count, known from the first or last packet. The last can imply 65,536, hence `u32`.
     total: Option<u32>,
-    /// Lower bound on the packet count.
     total_min: u32,
-    /// Body length of the middle packets.
     later_len: Option<usize>,
     last_len: Option<usize>,
     /// Concatenated bodies of packets `0..next`.
     assembled: Vec<u8>,
     next: u32,
-    /// Out-of-order bodies, by index.
     waiting: BTreeMap<u32, Box<[u8]>>,
     waiting_bytes: usize,
     /// The data was discarded, and further packets are rejected.
     pub(super) too_long: bool,
 }
 
-/// The set of received packets of an incomplete message.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrived<'a> {
-    /// First missing index.
     next: u32,
     later: &'a BTreeMap<u32, Box<[u8]>>,
-    /// Packet count, or a lower bound on it.
     known: u32,
 }
 
@@ -175,12 +166,12 @@ impl Slot {
         }
     }
 
-    /// Checks that the packet is consistent with earlier ones.
     pub(super) fn check(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         self.check_total(fragment)?;
         self.check_len(fragment)
     }
 
+    /// Checks that the packet's index and implied packet count agree with earlier packets.
     fn check_total(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if let Some(stated) = fragment.total() {
             let known = self.total.unwrap_or(self.total_min);
@@ -214,6 +205,7 @@ impl Slot {
         Ok(())
     }
 
+    /// Checks that all middle packets have the same length, and that the last is no longer.
     fn check_len(&self, fragment: Fragment<'_>) -> Result<(), Reject> {
         if fragment.header.first {
             return Ok(());
@@ -239,6 +231,7 @@ impl Slot {
         let len = fragment.body.len();
         self.total = self.total.or(fragment.total());
         if !fragment.header.last {
+            // At least one more packet follows this one.
             self.total_min = self.total_min.max(fragment.index() + 2);
         }
 
@@ -264,16 +257,16 @@ impl Slot {
         }
 
         let middle_packets = self.total.unwrap_or(self.total_min).saturating_sub(2);
-        let later = self
+        let middle_bytes = self
             .later_len
             .unwrap_or(0)
             .saturating_mul(middle_packets as usize);
-        later
+        middle_bytes
             .saturating_add(self.first_len)
             .saturating_add(self.last_len.unwrap_or(0))
     }
 
-    /// A retransmitted packet may carry a newer `first_unacked` than the stored head.
+    /// Updates the stored head if a retransmitted packet carries a newer `first_unacked`.
     pub(super) fn advance_first_unacked(&mut self, header: &Header) {
         if let Some(head) = &mut self.head
             && let Some(new) = header.extensions.session
@@ -283,7 +276,6 @@ impl Slot {
         }
     }
 
-    /// Bytes counted against `bytes_max`.
     pub(super) fn charge(&self) -> usize {
         SLOT_COST
             + self.assembled.capacity()
@@ -313,7 +305,8 @@ impl Slot {
         }
     }
 
-    /// The packet must not be a duplicate.
+    /// Appends the packet's body, or buffers it if it's out of order. The packet must not be a
+    /// duplicate.
     pub(super) fn insert(&mut self, fragment: Fragment<'_>, message_max: usize) {
         let index = fragment.index();
         if index != self.next {
@@ -358,7 +351,6 @@ impl Slot {
             && self.waiting.values().map(|body| body.len()).sum::<usize>() == self.waiting_bytes
     }
 
-    /// Takes the message out if all packets have arrived.
     pub(super) fn complete(&mut self) -> Option<(MessageHead, Vec<u8>)> {
         if self.total != Some(self.next) {
             return None;

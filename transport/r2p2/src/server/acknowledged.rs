@@ -54,7 +54,7 @@ impl Acknowledged {
         self.forget(now);
     }
 
-    /// Records a completed request, whether or not it needed an ACK.
+    /// Records a completed request, and releases the id that its host completed before it.
     #[inline]
     pub(super) fn complete(&mut self, id: RpcId) {
         if self.at.is_empty() {
@@ -72,7 +72,6 @@ impl Acknowledged {
         }
     }
 
-    /// Evicts ids that have expired or exceed the limit.
     pub(super) fn forget(&mut self, now: Instant) {
         while let Some((at, id)) = self.oldest_first.front().copied() {
             if self.oldest_first.len() <= self.limit && now.since(at) <= COPY_AGE_MAX {

@@ -55,10 +55,8 @@ pub struct Server {
     reassembler: Reassembler,
     acknowledged: Acknowledged,
     acknowledging: bool,
-    /// Our cluster id, or 0 while unknown.
     cluster: u64,
     misdirected: Option<Misdirected>,
-    /// The request whose fragment most recently arrived by unicast.
     unicast_part: Option<RpcId>,
     now: Instant,
     transmits: VecDeque<(Address, Bytes)>,
@@ -237,6 +235,8 @@ pub fn write_response(
 }
 
 impl Server {
+    /// Validates a request packet's source and cluster, then answers an inquiry or handshake, or
+    /// delivers the request once it's complete.
     #[inline]
     fn handle_request<'a>(
         &mut self,
@@ -289,6 +289,7 @@ impl Server {
         }
     }
 
+    /// Handles one packet of a multi-packet request, sending an ACK if the client needs one.
     fn assemble<'a>(
         &mut self,
         via: Via,
@@ -303,8 +304,8 @@ impl Server {
 
         match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
-                // Clients send each packet to the group first, so the group's copy is what
-                // completes the request.
+                // Clients send each packet to the group first, so a group packet completes even a
+                // request that was also unicast to us. Report such a request as unicast.
                 let has_unicast = self.unicast_part.take_if(|part| *part == id).is_some();
                 let via = if has_unicast && message.extensions.session.is_some() {
                     Via::Unicast
@@ -362,7 +363,6 @@ impl Server {
         })
     }
 
-    /// Counts a rejected packet, and returns an event if its request is too large.
     fn refuse<'a>(
         &mut self,
         via: Via,
@@ -372,8 +372,8 @@ impl Server {
     ) -> Option<ServerEvent<'a>> {
         self.reject(reject);
 
-        // The target of a unicast retransmission may be the only server able to reply, so report it
-        // even if we already refused another copy.
+        // We may be the only server that can answer a unicast retransmission, so report it even if
+        // we already refused another copy.
         let is_retry = via == Via::Unicast && header.first && header.extensions.session.is_some();
         let limit = match reject {
             Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => limit,
@@ -439,6 +439,8 @@ impl Server {
             .push_back((from, write_missing(header, missing)));
     }
 
+    /// Acknowledges the first packet of a unicast request. For a group request, the caller decides
+    /// whether to.
     fn handshake<'a>(
         &mut self,
         via: Via,

@@ -29,7 +29,6 @@ pub struct Responses {
     packet_max: usize,
     bytes_max: usize,
     kept: BTreeMap<ResponseId, Kept>,
-    /// LRU order.
     by_use: BTreeMap<u64, ResponseId>,
     uses: u64,
     bytes: Shares,
@@ -103,6 +102,8 @@ impl Responses {
         Ok(())
     }
 
+    /// Sends a multi-packet response. If the client can pull, only the first packets go out and the
+    /// response is retained.
     #[inline(never)]
     fn send_large(
         &mut self,
@@ -112,13 +113,13 @@ impl Responses {
     ) -> Result<(), TooLong> {
         let head = head.with_digest(body, self.packet_max);
         let id = ResponseId::of(&head.extensions);
-        let unasked = if id.is_some() {
+        let packets_max = if id.is_some() {
             UNASKED_PACKETS
         } else {
             u16::MAX
         };
 
-        write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
+        write_chosen_packets(&head, body, self.packet_max, 0..packets_max, emit)?;
         if let Some(id) = id {
             self.keep(id, head, body);
         }
@@ -183,7 +184,9 @@ impl Responses {
         Ok(())
     }
 
+    /// Retains a response for later pulls, evicting others to stay within the limit.
     fn keep(&mut self, id: ResponseId, mut head: MessageHead, body: &[u8]) {
+        // Drop this session's responses that the client has acknowledged.
         let first_unacked = head
             .extensions
             .session
@@ -228,10 +231,12 @@ impl Responses {
     /// Picks the least recently used response, preferring heavy client keys. The search is bounded
     /// because it runs for every new response while we're full.
     fn eviction_candidate(&self) -> Option<ResponseId> {
+        const SEARCH_MAX: usize = 64;
+
         let heavy = self
             .by_use
             .values()
-            .take(64)
+            .take(SEARCH_MAX)
             .find(|old| self.bytes.is_heavy(old.key));
         heavy.or_else(|| self.by_use.values().next()).copied()
     }

@@ -17,7 +17,6 @@ pub struct SharedResponse {
     items: BundleWriter,
 }
 
-/// The reply that determines the pending packet's destination and header.
 #[derive(Debug)]
 struct FirstReply {
     to: Address,
@@ -56,7 +55,8 @@ impl SharedResponse {
         }
 
         let id = (rid, session.seq);
-        let is_alike = self.first.as_ref().is_some_and(|first| {
+        // Compare the headers, ignoring the fields that each item carries itself.
+        let is_compatible = self.first.as_ref().is_some_and(|first| {
             let session = first.extensions.session.map(|first| Session {
                 seq: first.seq,
                 ..session
@@ -68,7 +68,7 @@ impl SharedResponse {
             };
             first.to == to && first.extensions == normalized
         });
-        if is_alike && self.items.push(id, extensions.status, body, capacity) {
+        if is_compatible && self.items.push(id, extensions.status, body, capacity) {
             return true;
         }
 

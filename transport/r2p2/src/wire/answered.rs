@@ -39,18 +39,18 @@ impl Answered {
     }
 
     fn parse(value: &[u8]) -> Result<Self, ParseError> {
-        let bad = ParseError::BadExtension {
+        let malformed = ParseError::BadExtension {
             kind: KIND,
             len: value.len() as u8,
         };
         let Some((&epoch, rest)) = value.split_first_chunk::<8>() else {
-            return Err(bad);
+            return Err(malformed);
         };
         let Some((&count, &[flags])) = rest.split_first_chunk::<8>() else {
-            return Err(bad);
+            return Err(malformed);
         };
         if flags & !(REGISTERS | LEAVES) != 0 {
-            return Err(bad);
+            return Err(malformed);
         }
 
         let registers = flags & REGISTERS != 0;

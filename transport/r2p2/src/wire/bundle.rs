@@ -100,20 +100,24 @@ impl Iterator for Items<'_> {
     fn next(&mut self) -> Option<Item> {
         let left = self.left.checked_sub(1)?;
         let (header, rest) = self.body[self.at..].split_first_chunk::<ITEM_LEN>()?;
-        let field = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-
-        let len = rest.get(..field(5).into())?.len();
+        let u16_at = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
+        let rid = u16_at(0);
+        let offset = u16_at(2);
         let status = match header[4] {
             0 => None,
             status => Some(ReplyStatus::from_wire(status)?),
         };
+        let len = usize::from(u16_at(5));
+        if len > rest.len() {
+            return None;
+        }
 
         let body = self.at + ITEM_LEN..self.at + ITEM_LEN + len;
         self.at = body.end;
         self.left = left;
         Some(Item {
-            rid: field(0),
-            offset: field(2),
+            rid,
+            offset,
             status,
             body,
         })
@@ -140,15 +144,15 @@ impl BundleWriter {
         body: &[u8],
         capacity: usize,
     ) -> bool {
-        let first = if self.count == 0 { seq } else { self.first_seq };
-        let follows = self.count == 0 || self.count < BUNDLE_MAX && seq > self.last_seq;
-        let Ok(offset) = u16::try_from(seq.wrapping_sub(first)) else {
+        let first_seq = if self.count == 0 { seq } else { self.first_seq };
+        let can_append = self.count == 0 || self.count < BUNDLE_MAX && seq > self.last_seq;
+        let Ok(offset) = u16::try_from(seq.wrapping_sub(first_seq)) else {
             return false;
         };
         let Ok(len) = u16::try_from(body.len()) else {
             return false;
         };
-        if !follows || self.body.len() + ITEM_LEN + body.len() > capacity {
+        if !can_append || self.body.len() + ITEM_LEN + body.len() > capacity {
             return false;
         }
 
@@ -161,7 +165,7 @@ impl BundleWriter {
         self.body.extend_from_slice(body);
 
         self.count += 1;
-        self.first_seq = first;
+        self.first_seq = first_seq;
         self.last_seq = seq;
         true
     }

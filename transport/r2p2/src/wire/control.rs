@@ -31,12 +31,12 @@ impl Feedback {
 
     /// Parses a single item, which must be 8 or [`LEN`](Self::LEN) bytes long.
     pub fn parse(payload: &[u8]) -> Result<Self, ParseError> {
-        let bad = ParseError::BadFeedback { len: payload.len() };
+        let malformed = ParseError::BadFeedback { len: payload.len() };
         let (&[rid_high, rid_low, port_high, port_low], ip) =
-            payload.split_first_chunk().ok_or(bad)?;
+            payload.split_first_chunk().ok_or(malformed)?;
         let ip = match *ip {
             [a, b, c, d] => IpAddr::from([a, b, c, d]),
-            _ => IpAddr::from(<[u8; 16]>::try_from(ip).map_err(|_| bad)?),
+            _ => IpAddr::from(<[u8; 16]>::try_from(ip).map_err(|_| malformed)?),
         };
 
         let rid = u16::from_be_bytes([rid_high, rid_low]);

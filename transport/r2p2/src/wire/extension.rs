@@ -217,7 +217,6 @@ const BUNDLE: u8 = 14;
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
 
-/// The type and length bytes.
 const PREFIX_LEN: usize = 2;
 const SESSION_END: usize = PREFIX_LEN + SESSION_LEN;
 const SESSION_LEN: usize = 24;
@@ -319,7 +318,7 @@ impl Extensions {
         }
     }
 
-    /// Loop-free fast path for typical requests and responses.
+    /// Parses the extensions of a typical request or response, as a loop-free fast path.
     ///
     /// Expects [`emit`](Self::emit)'s order, except that *forwarded* comes first because gateways
     /// prepend it. Returns `None` for anything else.
@@ -349,49 +348,52 @@ impl Extensions {
     /// Parses any extensions in any order.
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
-        let mut seen = 0u16;
+        let mut seen_kinds = 0u16;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
-            if kind > EPOCH && !(CLUSTER..=BUNDLE).contains(&kind) {
+            let is_known = kind <= EPOCH || (CLUSTER..=BUNDLE).contains(&kind);
+            if !is_known {
                 continue;
             }
 
-            if seen & 1 << kind != 0 {
+            let kind_bit = 1 << kind;
+            if seen_kinds & kind_bit != 0 {
                 return Err(ParseError::RepeatedExtension(kind));
             }
-            seen |= 1 << kind;
+            seen_kinds |= kind_bit;
             extensions.set(kind, value)?;
         }
         Ok(extensions)
     }
 
+    /// Decodes one extension's `value` into the field for its `kind`.
     fn set(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
-        let bad = ParseError::BadExtension {
+        let bad_len = ParseError::BadExtension {
             kind,
             len: value.len() as u8,
         };
 
         match kind {
-            SESSION => self.session = Some(session_of(exact(value, bad)?)),
-            TIMING => self.timing = Some(timing_of(exact(value, bad)?)),
-            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(exact(value, bad)?)),
+            SESSION => self.session = Some(session_of(exact(value, bad_len)?)),
+            TIMING => self.timing = Some(timing_of(exact(value, bad_len)?)),
+            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(exact(value, bad_len)?)),
             STATUS => {
-                let [code] = exact(value, bad)?;
+                let [code] = exact(value, bad_len)?;
                 let status = ReplyStatus::from_wire(code).ok_or(ParseError::UnknownStatus(code))?;
                 self.status = Some(status);
             }
-            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(exact(value, bad)?))),
-            FORWARDED => self.forwarded = Some(forwarded_of(exact(value, bad)?)),
-            NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad),
+            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(exact(value, bad_len)?))),
+            FORWARDED => self.forwarded = Some(forwarded_of(exact(value, bad_len)?)),
+            NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad_len),
             NO_HANDSHAKE => self.no_handshake = true,
             ADMIN => self.admin = true,
-            EPOCH => self.epoch = Some(u64::from_be_bytes(exact(value, bad)?)),
-            CLUSTER => self.cluster = Some(u64::from_be_bytes(exact(value, bad)?)),
-            BUNDLE => self.bundle = Some(u8::from_be_bytes(exact(value, bad)?)),
+            EPOCH => self.epoch = Some(u64::from_be_bytes(exact(value, bad_len)?)),
+            CLUSTER => self.cluster = Some(u64::from_be_bytes(exact(value, bad_len)?)),
+            BUNDLE => self.bundle = Some(u8::from_be_bytes(exact(value, bad_len)?)),
             KEY => {
-                let (key, rest) = value.split_first_chunk().ok_or(bad)?;
+                let (key, rest) = value.split_first_chunk().ok_or(bad_len)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
-                    return Err(bad);
+                    return Err(bad_len);
                 }
                 self.key = key_of(*key);
             }
@@ -400,7 +402,8 @@ impl Extensions {
         Ok(())
     }
 
-    /// `buffer` must be exactly `header_len() - HEADER_LEN` bytes long.
+    /// Encodes the extensions into `buffer`, which must be exactly `header_len() - HEADER_LEN`
+    /// bytes long.
     #[inline(always)]
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
@@ -526,10 +529,12 @@ const fn timing_of([micros @ .., mark]: [u8; TIMING_LEN]) -> Timing {
 
 /// Returns the offset of the timing value in a header written by [`Extensions::emit`].
 pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
-    const AT: usize = HEADER_LEN + SESSION_END;
-    let has_timing = header.len() > AT && header[HEADER_LEN] == SESSION && header[AT] == TIMING;
+    const TIMING_START: usize = HEADER_LEN + SESSION_END;
+    let has_timing = header.len() > TIMING_START
+        && header[HEADER_LEN] == SESSION
+        && header[TIMING_START] == TIMING;
     if has_timing {
-        Some(AT + PREFIX_LEN)
+        Some(TIMING_START + PREFIX_LEN)
     } else {
         None
     }

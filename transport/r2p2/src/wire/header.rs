@@ -65,7 +65,7 @@ impl Header {
     /// Parses a packet's header. Fails if an extension is malformed or repeated.
     #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
-        let with = |extensions| Self {
+        let with_extensions = |extensions| Self {
             kind: packet.kind(),
             policy: packet.policy(),
             first: packet.is_first(),
@@ -76,13 +76,13 @@ impl Header {
         };
 
         if packet.header_len() == HEADER_LEN {
-            return Ok(with(Extensions::default()));
+            return Ok(with_extensions(Extensions::default()));
         }
 
         let raw = packet.raw_extensions();
         match Extensions::parse_usual(raw.clone()) {
-            Some(extensions) => Ok(with(extensions)),
-            None => Extensions::parse(raw).map(with),
+            Some(extensions) => Ok(with_extensions(extensions)),
+            None => Extensions::parse(raw).map(with_extensions),
         }
     }
 

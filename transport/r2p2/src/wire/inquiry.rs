@@ -53,13 +53,7 @@ pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
 /// Builds an ACK that lists as many of the `missing` packets as fit. They must be ascending.
 pub(crate) fn write_missing(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
     let mut missing = missing.peekable();
-    let pulls = std::iter::from_fn(|| {
-        let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
-        Pull::of(std::iter::from_fn(|| {
-            missing.next_if(|packet| usize::from(*packet) < end)
-        }))
-    });
-
+    let pulls = std::iter::from_fn(|| next_pull(&mut missing));
     let body = Vec::from_iter(pulls.take(PULLS_MAX).flat_map(Pull::emit));
     write_control(
         MessageType::Ack,
@@ -70,7 +64,14 @@ pub(crate) fn write_missing(header: &Header, missing: impl Iterator<Item = u16>)
     )
 }
 
-/// A decoded ACK that lists missing packets.
+/// Consumes as many of the `missing` packets as one pull can cover.
+fn next_pull(missing: &mut std::iter::Peekable<impl Iterator<Item = u16>>) -> Option<Pull> {
+    let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
+    Pull::of(std::iter::from_fn(|| {
+        missing.next_if(|packet| usize::from(*packet) < end)
+    }))
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MissingPackets {
     /// When the inquiry was sent, or `None` if the request's last packet triggered the ACK.
@@ -81,7 +82,7 @@ pub(crate) struct MissingPackets {
 }
 
 impl MissingPackets {
-    /// Returns `None` if the ACK lists no packets.
+    /// Decodes an ACK, or returns `None` if it lists no packets.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
         let missing: BTreeSet<u16> = pulls
@@ -90,6 +91,7 @@ impl MissingPackets {
             .collect();
 
         let after_last = usize::from(*missing.last()?) + 1;
+        // A full ACK may have been truncated.
         let end = if body.len() >= PULLS_MAX * Pull::LEN {
             after_last
         } else {

@@ -42,12 +42,11 @@ impl Nodes {
         let Some(value) = packet.only_extension(KIND)? else {
             return Ok(None);
         };
-        let bad = ParseError::BadExtension {
-            kind: KIND,
-            len: value.len() as u8,
-        };
         let ([cluster, epoch, shared], []) = value.as_chunks::<8>() else {
-            return Err(bad);
+            return Err(ParseError::BadExtension {
+                kind: KIND,
+                len: value.len() as u8,
+            });
         };
         let [cluster, epoch, shared] =
             [cluster, epoch, shared].map(|bytes| u64::from_be_bytes(*bytes));
@@ -78,10 +77,11 @@ impl Nodes {
 
 impl NodeAddresses {
     fn parse(bytes: &[u8; NODE_LEN]) -> Self {
-        let at = |start: usize| Address::from_bytes(std::array::from_fn(|i| bytes[start + i]));
+        let address_at =
+            |start: usize| Address::from_bytes(std::array::from_fn(|i| bytes[start + i]));
         Self {
-            requests: at(0),
-            group_requests: at(Address::LEN),
+            requests: address_at(0),
+            group_requests: address_at(Address::LEN),
         }
     }
 }

@@ -55,10 +55,10 @@ impl<T: AsRef<[u8]>> Packet<T> {
             return Err(ParseError::BadMagic(magic));
         }
 
-        let kind = MessageType::from_wire(type_policy >> 4)
-            .ok_or(ParseError::UnknownType(type_policy >> 4))?;
-        Policy::from_wire(type_policy & 0x0F)
-            .ok_or(ParseError::UnknownPolicy(type_policy & 0x0F))?;
+        let raw_kind = type_policy >> 4;
+        let raw_policy = type_policy & 0x0F;
+        let kind = MessageType::from_wire(raw_kind).ok_or(ParseError::UnknownType(raw_kind))?;
+        Policy::from_wire(raw_policy).ok_or(ParseError::UnknownPolicy(raw_policy))?;
         if self.is_c_feedback() {
             return Ok(());
         }
@@ -70,6 +70,7 @@ impl<T: AsRef<[u8]>> Packet<T> {
             return Err(ParseError::BadFlags(flags));
         }
 
+        // `order` is the packet count in a first packet, and otherwise the index.
         let order = u16::from_be_bytes(order);
         let is_valid = if flags & field::FIRST == 0 {
             order > 0 && !kind.is_control()
@@ -84,8 +85,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
         Ok(())
     }
 
-    /// The C implementation leaves a FEEDBACK's header size, flags, rid and order uninitialized, so
-    /// we recognize it by length and ignore those fields.
+    /// Returns whether this is a FEEDBACK from the C implementation. It leaves the header size,
+    /// flags, rid and order uninitialized, so we go by length and ignore those fields.
     fn is_c_feedback(&self) -> bool {
         let bytes = self.bytes.as_ref();
         bytes.len() == Feedback::PACKET_LEN
@@ -169,7 +170,6 @@ impl<'a, T: AsRef<[u8]> + ?Sized> Packet<&'a T> {
         RawExtensions::new(&self.bytes.as_ref()[HEADER_LEN..self.header_len()])
     }
 
-    /// Returns the value of extension `kind`, which must not be repeated.
     pub(super) fn only_extension(&self, kind: u8) -> Result<Option<&'a [u8]>, ParseError> {
         let mut found = None;
         for extension in self.extensions() {

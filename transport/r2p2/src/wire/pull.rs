@@ -21,11 +21,14 @@ impl Pull {
     /// Covers as many of the ascending `packets` as fit. Returns `None` if there are none.
     pub fn of(mut packets: impl Iterator<Item = u16>) -> Option<Self> {
         let first = packets.next()?;
-        let bits = packets.map_while(|packet| 1_u64.checked_shl(packet.checked_sub(first)?.into()));
-        Some(Self {
-            first,
-            bits: bits.fold(1, |all, bit| all | bit),
-        })
+        let mut bits = 1;
+        for packet in packets {
+            match packet.checked_sub(first) {
+                Some(offset) if usize::from(offset) < Self::PACKETS_MAX => bits |= 1 << offset,
+                _ => break,
+            }
+        }
+        Some(Self { first, bits })
     }
 
     /// Returns the packets in ascending order.

@@ -42,17 +42,17 @@ impl Sack {
         let gaps_len_max = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
         let mut gaps = Vec::new();
         let mut newest = self.newest;
-        let mut from = self.taken + 1;
+        let mut previous_end = self.taken + 1;
         for gap in &self.gaps {
             let len = gaps.len();
-            put_leb128(&mut gaps, gap.start - from);
+            put_leb128(&mut gaps, gap.start - previous_end);
             put_leb128(&mut gaps, gap.end - gap.start);
             if gaps.len() > gaps_len_max {
                 gaps.truncate(len);
                 newest = gap.start - 1;
                 break;
             }
-            from = gap.end;
+            previous_end = gap.end;
         }
 
         let mut buf = Vec::with_capacity(Self::LEN_MIN + gaps.len());
@@ -76,13 +76,15 @@ impl Sack {
         let label = bytes.get_u16();
 
         let mut gaps = Vec::new();
-        let mut from = taken.checked_add(1)?;
+        let mut previous_end = taken.checked_add(1)?;
         while !bytes.is_empty() {
-            let start = from.checked_add(get_leb128(&mut bytes)?)?;
-            from = start
-                .checked_add(get_leb128(&mut bytes)?)
-                .filter(|end| *end > start && end - 1 <= newest)?;
-            gaps.push(start..from);
+            let start = previous_end.checked_add(get_leb128(&mut bytes)?)?;
+            let end = start.checked_add(get_leb128(&mut bytes)?)?;
+            if end <= start || end - 1 > newest {
+                return None;
+            }
+            gaps.push(start..end);
+            previous_end = end;
         }
 
         Some(Self {

@@ -81,7 +81,6 @@ impl From<Mark> for Pressure {
     }
 }
 
-/// Width of the hold time in a response's `Timing::micros`.
 const HELD_BITS: u32 = 26;
 const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
 
@@ -153,12 +152,13 @@ impl fmt::Display for Timing {
 /// it can't account for execution and batching delays.
 #[inline]
 pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
-    let Some(at) = response_header(&packet).and_then(timing_offset) else {
+    let Some(offset) = response_header(&packet).and_then(timing_offset) else {
         return packet;
     };
 
     let mut packet = BytesMut::from(packet);
-    if let Some(micros) = packet[at..].first_chunk_mut() {
+    if let Some(micros) = packet[offset..].first_chunk_mut() {
+        // The field holds the negated arrival time, so adding `now` yields the hold time.
         let held = u32::from_be_bytes(*micros)
             .wrapping_add(micros_of(now))
             .min(HELD_MAX);
@@ -167,7 +167,8 @@ pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     packet.freeze()
 }
 
-/// Needs no validation, because we wrote the packet ourselves.
+/// Returns the header of `packet` if it is a response. We wrote the packet ourselves, so it needs
+/// no validation.
 #[inline]
 fn response_header(packet: &[u8]) -> Option<&[u8]> {
     if packet.get(field::TYPE_POLICY)? >> 4 != MessageType::Response as u8 {

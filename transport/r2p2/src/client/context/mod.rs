@@ -18,11 +18,9 @@ use crate::{Address, DigestKey, Instant};
 use nonces::Nonces;
 use output::Output;
 
-/// A received packet with a valid header.
 #[derive(Clone, Copy)]
 pub(crate) struct Datagram<'a> {
     pub(crate) now: Instant,
-    /// When the datagram reached the socket.
     pub(crate) arrived: Instant,
     pub(crate) from: Address,
     pub(crate) header: &'a Header,
@@ -32,13 +30,10 @@ pub(crate) struct Datagram<'a> {
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: ClientConfig,
-    /// Cluster id, or 0 if unknown.
     pub(crate) cluster: u64,
-    /// Tickets issued so far, including those of internal session requests.
     tickets: u64,
     pub(crate) nonces: Nonces,
     pub(crate) rng: SmallRng,
-    /// Incomplete replies and events.
     pub(crate) reassembler: Reassembler,
     pub(crate) output: Output,
     pub(crate) counters: ClientCounters,

@@ -1,8 +1,5 @@
-//! Identifiers for requests without a seq. See docs/internals/protocol/keys.md.
-
 use crate::wire::Session;
 
-/// Generates serial numbers for session updates, and nonces for sessionless requests.
 #[derive(Debug)]
 pub(crate) struct Nonces {
     last: u64,
@@ -23,7 +20,6 @@ impl Nonces {
         self.last
     }
 
-    /// Returns the number of the next session update or SACK.
     pub(crate) const fn next_update(&mut self) -> u32 {
         self.last_update = (self.last_update + 1) & Session::UPDATE_NUMBER_MAX;
         self.last_update

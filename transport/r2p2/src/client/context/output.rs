@@ -1,5 +1,3 @@
-//! Packets and completions waiting for the caller.
-
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
@@ -19,16 +17,13 @@ struct Transmit {
     packet: Bytes,
 }
 
-/// Orders paced packets by due time.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct PacedKey {
     due: Instant,
     request: RequestId,
-    /// Position among the packets of the transmission.
     position: usize,
 }
 
-/// Queues that the caller drains with `poll_output`.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     transmits: VecDeque<Transmit>,
@@ -37,7 +32,6 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Returns the number of packets ready to send, excluding paced ones.
     pub(crate) fn packets(&self) -> usize {
         self.transmits.len()
     }
@@ -69,8 +63,8 @@ impl Output {
         }
     }
 
-    /// Spreads the queued packets after the first `skipped` evenly `over` a period. They must be
-    /// one transmission of request `id`, queued once per destination in `to`.
+    /// Paces one transmission of request `id`, by spreading the queued packets after the first
+    /// `skipped` evenly over the period `over`.
     pub(crate) fn pace(
         &mut self,
         now: Instant,
@@ -80,12 +74,14 @@ impl Output {
         over: Duration,
     ) {
         let transmits = self.transmits.drain(skipped..);
-        let destinations = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
-        let gaps = (transmits.len() / destinations).saturating_sub(1).max(1) as u32;
+        let copies_per_packet = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
+        let packets = transmits.len() / copies_per_packet;
+        let intervals = packets.saturating_sub(1).max(1) as u32;
 
         for (position, transmit) in transmits.enumerate() {
+            let packet_index = (position / copies_per_packet) as u32;
             let key = PacedKey {
-                due: now + over * (position / destinations) as u32 / gaps,
+                due: now + over * packet_index / intervals,
                 request: id,
                 position,
             };
@@ -93,7 +89,6 @@ impl Output {
         }
     }
 
-    /// Moves the queued packets at `positions` to the end of the queue.
     pub(crate) fn send_last(&mut self, positions: Range<usize>) {
         if positions.end < self.transmits.len() {
             self.transmits.make_contiguous()[positions.start..].rotate_left(positions.len());
@@ -109,7 +104,6 @@ impl Output {
         self.paced.first_key_value().map(|(key, _)| key.due)
     }
 
-    /// Queues the paced packets that are due, discarding those of finished requests.
     #[inline(never)]
     pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
         while let Some(first) = self.paced.first_entry()
@@ -138,7 +132,6 @@ impl Output {
         self.completions.push_back(completion);
     }
 
-    /// Pops the next output. Packets go before completions.
     #[inline]
     pub(crate) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
         if let Some(Transmit { target, packet }) = self.transmits.pop_front() {

@@ -1,9 +1,6 @@
-//! Where one transmission of a request goes.
-
 use crate::Address;
 use crate::client::outcome::Target;
 
-/// How a transmission was routed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Path {
     /// To the presumed leader only.
@@ -22,9 +19,7 @@ pub(crate) struct Destinations<'a> {
     pub(crate) path: Path,
     /// Nodes that also get a unicast copy, because group packets may not reach them.
     pub(crate) copies: &'a [Address],
-    /// Whether `copies` lists every node because group packets were recently lost.
     pub(crate) to_each: bool,
-    /// An extra unicast destination, chosen round-robin after repeated timeouts.
     pub(crate) in_turn: Option<Address>,
 }
 

@@ -1,5 +1,3 @@
-//! A request in flight: its operations, packets and retransmission state.
-
 mod destinations;
 mod upload;
 
@@ -50,8 +48,8 @@ impl Operation {
         }
     }
 
-    /// Under overload, an operation still held at this time is shed. Otherwise every operation
-    /// would be sent just before its deadline and none would be answered in time.
+    /// Returns the midpoint between submission and deadline, when a held operation is shed under
+    /// overload. Otherwise every operation would be sent too late to be answered in time.
     pub(crate) const fn half_time(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
@@ -60,8 +58,9 @@ impl Operation {
 /// The purpose of a request, with the values that identify it in replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
-    /// Opens a session.
-    Open { nonce: u64 },
+    Open {
+        nonce: u64,
+    },
     /// A keep-alive, event acknowledgement or close, identified by `number`.
     Update {
         client: u64,
@@ -70,15 +69,23 @@ pub(crate) enum Role {
         closes: bool,
     },
     /// Operations in a session. `seq` is that of the first pending one.
-    Session { client: u64, seq: u64 },
+    Session {
+        client: u64,
+        seq: u64,
+    },
     /// A sessionless operation. `handshake` is set while its later packets wait for an ACK.
-    Plain { nonce: Option<u64>, handshake: bool },
+    Plain {
+        nonce: Option<u64>,
+        handshake: bool,
+    },
     /// The node echoes `nonce` in the reply's `entry_index` field.
-    Admin { node: Address, nonce: u64 },
+    Admin {
+        node: Address,
+        nonce: u64,
+    },
 }
 
 impl Role {
-    /// Returns this role for a request that starts with `operation`.
     pub(crate) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self {
             Self::Session {
@@ -123,7 +130,6 @@ impl Role {
     }
 }
 
-/// Parameters that vary between transmissions of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Transmission {
     pub(crate) part: Part,
@@ -134,10 +140,8 @@ pub(crate) struct Transmission {
     pub(crate) cluster: u64,
 }
 
-/// Scratch buffers shared by all requests.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
-    /// Body of the bundle being written.
     items: BundleWriter,
     /// Spare capacity of the allocation that recent packets share.
     chunk: BytesMut,
@@ -159,14 +163,12 @@ pub(crate) struct Request {
     digest: Option<Digest>,
     /// Only for multi-packet requests in a session.
     upload: Option<Box<Upload>>,
-    /// When the first reply packet arrived.
     answer_began: Option<Instant>,
     /// Total for all operations, or `None` if exempt from congestion control.
     claim: Option<Claim>,
     transmissions: Transmissions,
 }
 
-/// Transmission history and retransmission timer.
 #[derive(Clone, Copy, Debug)]
 struct Transmissions {
     first_sent: Instant,
@@ -178,7 +180,6 @@ struct Transmissions {
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
     wait: Duration,
-    /// Destination of the latest transmission.
     path: Path,
     to_each: bool,
     to_group: bool,
@@ -295,7 +296,7 @@ impl Request {
     /// `operations` is an empty buffer to reuse.
     pub(crate) fn detach(&mut self, position: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.of(&self.operations[position]);
-        let mut own = Self::new(
+        let mut detached = Self::new(
             Instant::ZERO,
             role,
             self.class,
@@ -303,16 +304,15 @@ impl Request {
             Duration::ZERO,
             operations,
         );
-        own.transmissions = self.transmissions;
-        own.operations.extend(self.take(position));
-        own.claim = self.finish_removal(1);
-        own
+        detached.transmissions = self.transmissions;
+        detached.operations.extend(self.take(position));
+        detached.claim = self.finish_removal(1);
+        detached
     }
 
     #[inline]
     pub(crate) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
-        let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
-        if !is_own {
+        if !matches!(self.role, Role::Session { client: id, .. } if id == client) {
             return None;
         }
         if self.operations.front()?.seq == seq {
@@ -358,7 +358,6 @@ impl Request {
         self.transmissions.first_sent
     }
 
-    /// Returns the average claim per operation.
     pub(crate) fn claim(&self) -> Option<Claim> {
         self.claim
             .map(|mut whole| whole.split_off(1, self.operations.len()))
@@ -427,17 +426,14 @@ impl Request {
         self.transmissions.path
     }
 
-    /// Returns whether the first transmission was also unicast to every node.
     pub(crate) const fn went_to_each(&self) -> bool {
         self.transmissions.to_each
     }
 
-    /// Returns whether a timeout or NOT LEADER forces retransmissions to go to the group.
     pub(crate) const fn needs_group(&self) -> bool {
         self.transmissions.to_group
     }
 
-    /// Returns whether any transmission was a direct read.
     pub(crate) const fn was_direct(&self) -> bool {
         self.transmissions.was_direct
     }
@@ -465,9 +461,9 @@ impl Request {
     /// Selective retransmissions don't invalidate the sample. Otherwise, if every long request lost
     /// a packet, there would be no samples and the timeout would keep doubling.
     pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_one_copy = self.transmissions.attempts == 1
+        let is_unambiguous = self.transmissions.attempts == 1
             || (self.upload.is_some() && self.transmissions.timeouts == 0);
-        if !is_one_copy
+        if !is_unambiguous
             || self.transmissions.is_backing_off
             || self.role.is_admin()
             || self.role.is_update()
@@ -527,13 +523,13 @@ impl Request {
             &self.operations[0].body[..]
         } else {
             items.clear();
-            let has_all = self.operations.iter().all(|operation| {
+            let is_complete = self.operations.iter().all(|operation| {
                 items.push((self.rid, operation.seq), None, &operation.body, usize::MAX)
             });
             head.extensions.bundle = Some(items.count());
             let len = head.extensions.header_len() + items.as_bytes().len();
             verify!(
-                has_all && len <= config.packet_max,
+                is_complete && len <= config.packet_max,
                 "a bundle of {len} bytes must fit in one packet"
             );
             items.as_bytes()
@@ -546,6 +542,8 @@ impl Request {
         }
     }
 
+    /// Emits `part` of a multi-packet request. A sessionless operation sends only its first packet,
+    /// and waits for an ACK.
     #[inline(never)]
     fn write_large(
         &mut self,
@@ -560,22 +558,22 @@ impl Request {
             *handshake = true;
             write_first_packet(&head, body, packet_max, emit)
         } else {
-            let name = head
+            let operation_id = head
                 .extensions
                 .session
                 .map(|session| (session.client, session.seq));
             let digest = self
                 .digest
-                .get_or_insert_with(|| digest(&DigestKey::default(), name, body));
+                .get_or_insert_with(|| digest(&DigestKey::default(), operation_id, body));
             head.extensions.digest = Some(*digest);
             head.extensions.no_handshake = true;
 
             match &mut self.upload {
                 Some(upload) => {
-                    let (chosen, inquires) = upload.take(now, part);
+                    let (chosen, needs_inquiry) = upload.take(now, part);
                     let written =
                         write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
-                    if inquires {
+                    if needs_inquiry {
                         emit(write_inquiry(&head, now, upload.packets()));
                     }
                     written.map(drop)
@@ -640,7 +638,6 @@ impl Request {
         config.policy.unwrap_or(self.class.policy())
     }
 
-    /// Records a transmission. `to_each` means that it was also unicast to every node.
     pub(crate) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
         self.transmissions.last_sent = now;
         self.transmissions.path = path;
@@ -651,6 +648,7 @@ impl Request {
         self.transmissions.attempts = self.transmissions.attempts.saturating_add(1);
     }
 
+    /// Backs off after a retransmission timeout, and directs further attempts to the group.
     pub(crate) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
             rtt.timed_out(self.transmissions.wait);

@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use crate::Instant;
 use crate::client::congestion::Flight;
 
-/// Rounds allowed at full speed, beyond one per packet. After that some server is evidently losing
-/// the retransmissions too, so we wait for a timeout between rounds to save bandwidth.
+/// Rounds allowed at full speed, beyond one per packet. Needing more means that a server keeps
+/// losing the retransmissions, so we slow down to save bandwidth.
 const SPARE_ROUNDS: usize = 24;
 
 #[derive(Debug)]
@@ -26,11 +26,8 @@ pub(crate) struct Upload {
     packets: Vec<Sent>,
     /// Lost packets awaiting retransmission.
     wanted: BTreeSet<u16>,
-    /// The latest round, or the initial transmission.
     round: Flight,
-    /// Rounds since the request was last restarted from scratch.
     rounds: usize,
-    /// Timestamp of the latest inquiry that was answered.
     answered: Instant,
     /// Timestamp of the latest inquiry that found part of the request on a server.
     incomplete: Instant,
@@ -48,17 +45,14 @@ struct Sent {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Nothing to retransmit.
     Sent,
     /// A round is in flight, with more packets waiting.
     InRound,
-    /// The next round is waiting for the timer.
     Pausing,
     /// No server holds any packet, so all are resent when the timer fires.
     Forgotten,
 }
 
-/// Which packets of a request to send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Part {
     Whole,
@@ -68,21 +62,17 @@ pub(crate) enum Part {
     Round(usize),
 }
 
-/// The result of processing an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Report {
     /// Timestamp of the inquiry, if this is its first ACK.
     pub(crate) inquired: Option<Instant>,
-    /// Number of newly detected losses.
     pub(crate) lost: usize,
     pub(crate) next: Next,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
-    /// Leave the timer as it is.
     Nothing,
-    /// Retransmit lost packets, possibly after a pause.
     Round,
     /// The request may have arrived in full, so wait before resending it.
     AwaitReply,
@@ -126,21 +116,23 @@ impl Upload {
         self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
-    /// Handles an ACK listing the `missing` packets below index `end`. `inquired` is the echoed
-    /// inquiry timestamp, or `None` if the request's last packet triggered the ACK.
+    /// Handles an ACK that lists the `missing` packets below index `end`, and decides what to send
+    /// next. `inquired` is the echoed inquiry timestamp, or `None` if the request's last packet
+    /// triggered the ACK.
     pub(crate) fn acknowledged(
         &mut self,
         inquired: Option<Instant>,
         missing: &BTreeSet<u16>,
         end: usize,
     ) -> Report {
-        let at = inquired
+        let acked_at = inquired
             .or(self.packets.last().map(|last| last.at))
             .unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
         self.answered = inquired.unwrap_or(self.answered);
 
-        // Ignore the last packet, because a duplicate of it can arrive after the request completed.
+        // Check whether the server holds any of the original transmission. Ignore the last packet,
+        // because a duplicate of it can arrive after the request completed.
         let end = end.min(self.packets.len() - 1);
         let originals = || {
             (0..)
@@ -148,26 +140,27 @@ impl Upload {
                 .take(end)
                 .filter(|(_, sent)| !sent.is_repair)
         };
-        let has_part = originals().next().is_none()
+        let is_partly_received = originals().next().is_none()
             || originals().any(|(packet, _)| !missing.contains(&packet));
 
         let wanted_before = self.wanted.len();
-        if has_part {
-            self.incomplete = self.incomplete.max(at);
+        if is_partly_received {
+            self.incomplete = self.incomplete.max(acked_at);
             for (packet, sent) in (0..).zip(&mut self.packets) {
-                if sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet) {
+                let is_lost = sent.at <= acked_at && missing.contains(&packet);
+                if is_lost && self.wanted.insert(packet) {
                     sent.is_repair = true;
                 }
             }
         }
 
-        let is_after_round = at >= self.round.sent;
+        let is_after_round = acked_at >= self.round.sent;
         let (phase, next) = match self.phase {
             Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => {
                 (Phase::Pausing, Next::Round)
             }
             Phase::InRound if is_after_round => (Phase::Pausing, Next::Round),
-            Phase::Sent if is_after_round && at > self.incomplete => {
+            Phase::Sent if is_after_round && acked_at > self.incomplete => {
                 (Phase::Forgotten, Next::AwaitReply)
             }
             phase => (phase, Next::Nothing),

@@ -10,9 +10,7 @@ const COPIES_MAX: u32 = 1 << 14;
 
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    /// Operations left in the current run.
     left: u32,
-    /// Length of the next run.
     next: u32,
 }
 
@@ -26,9 +24,9 @@ impl GroupLoss {
 
     /// Returns whether to unicast the next operation too, and counts it.
     pub(super) const fn needs_copies(&mut self) -> bool {
-        let takes = self.left > 0;
+        let is_in_run = self.left > 0;
         self.left = self.left.saturating_sub(1);
-        takes
+        is_in_run
     }
 
     /// Records the reply to an operation that was first sent to the group alone.

@@ -1,7 +1,4 @@
 //! Chooses the destinations of each transmission.
-//!
-//! [`Routing`] picks the group or a single node, and [`Paths`] tracks which nodes need unicast
-//! copies because multicast doesn't reach them.
 
 mod group_loss;
 mod paths;
@@ -22,7 +19,6 @@ use readers::{AVOID_FOR, Readers};
 
 /// Reported queueing delay at which the nodes count as busy. One client alone stays below it.
 const LOAD_MIN: Duration = Duration::from_micros(32);
-/// How long the nodes count as busy after such a report.
 const LOADED_FOR: Duration = Duration::from_secs(1);
 /// Weight of a node's reported queueing delay, relative to its response time, when choosing
 /// readers. Response time alone can't identify a busy leader, because followers' reads wait for it
@@ -42,22 +38,19 @@ pub(crate) enum DirectRead {
     ToGroup,
 }
 
-/// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
 pub(crate) struct Routing {
-    /// The presumed leader for [`Route::Sticky`].
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
     loaded_until: Instant,
-    /// Consecutive timeouts of reads on [`Path::AnyReader`].
     group_read_timeouts: u32,
-    /// Avoid that path until then, because only a durable leader serves it and may not hear us.
+    /// Until then, avoid [`Path::AnyReader`]: only a durable leader serves it, and that node may
+    /// not be hearing us.
     logs_single_reads_until: Instant,
 }
 
 impl Routing {
-    /// `first_reader` selects which of `nodes` gets the first direct reads.
     pub(crate) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
             sticky: None,
@@ -69,6 +62,8 @@ impl Routing {
         }
     }
 
+    /// Chooses the destinations for the next transmission of `request`: a single node if one is
+    /// preferred, and otherwise the group, plus any unicast copies.
     #[inline]
     pub(crate) fn choose<'a>(
         &mut self,
@@ -119,17 +114,15 @@ impl Routing {
             Target::Address(_) => &[],
         };
 
-        // Offset by the ticket, so that operations that time out together try different nodes.
-        let in_turn = request
-            .timeouts()
-            .checked_sub(config.unicast_after)
-            .and_then(|turn| {
-                (ticket.0 as usize)
-                    .wrapping_add(turn as usize)
-                    .checked_rem(nodes.len())
-            })
-            .map(|turn| nodes[turn])
-            .filter(|node| !copies.contains(node));
+        // After repeated timeouts, also unicast to one node at a time. Offset by the ticket, so
+        // that operations that time out together try different nodes.
+        let in_turn = match request.timeouts().checked_sub(config.unicast_after) {
+            Some(turn) if !nodes.is_empty() => {
+                let index = (ticket.0 as usize).wrapping_add(turn as usize) % nodes.len();
+                Some(nodes[index]).filter(|node| !copies.contains(node))
+            }
+            _ => None,
+        };
 
         Destinations {
             target,
@@ -140,12 +133,12 @@ impl Routing {
         }
     }
 
-    /// Returns whether the nodes are busy, so that reads should go to single nodes.
     pub(crate) fn sees_load(&self, now: Instant) -> bool {
         now < self.loaded_until
     }
 
-    /// Records a reply. `load` is the queueing delay that it reported.
+    /// Updates the reader statistics and the presumed leader from a reply. `load` is the queueing
+    /// delay that the node reported.
     pub(crate) fn answered(
         &mut self,
         now: Instant,
@@ -171,15 +164,15 @@ impl Routing {
 
         // Any node can answer a direct read, so that says nothing about the leader.
         if !config.direct_reads || request.class() == Class::Write {
-            // Seals don't cover the source address, so an attacker who races a copy of a reply must
-            // not attract our requests.
+            // Authentication doesn't cover the source address, so only trust known nodes. Otherwise
+            // an attacker could attract our requests by racing a copy of a reply.
             let is_known = config.nodes.is_empty() || config.nodes.contains(&from);
             self.sticky = if is_known { Some(from) } else { None };
         }
     }
 
-    /// Infers from a reply whether group packets get through, and returns whether it took a unicast
-    /// retransmission. `answers_earlier_copy` means that the reply is to an earlier transmission.
+    /// Infers from a reply whether group packets get through, and returns whether the request
+    /// needed a unicast retransmission.
     #[inline]
     pub(crate) fn assess_group_path(
         &mut self,
@@ -190,7 +183,8 @@ impl Routing {
         paths: &mut Paths,
         config: &ClientConfig,
     ) -> bool {
-        // Otherwise every node stall would look like multicast loss and quadruple our traffic.
+        // A late reply to an earlier transmission isn't multicast loss. Otherwise every node stall
+        // would quadruple our traffic.
         let was_only_late = request.claim().is_some()
             && answers_earlier_copy
             && request.timeouts() == config.unicast_after;
@@ -201,17 +195,21 @@ impl Routing {
         let needed_unicast = request.timeouts() >= config.unicast_after;
         // A skipped retransmission says nothing about the path to the group.
         let has_tried_group = request.attempts() > config.unicast_after;
-        if !needed_unicast || (has_tried_group && !congestion.sees_overload(now)) {
-            if request.role().is_operation() {
-                self.completed(request, config);
-            }
-            // A saturated link drops long requests first, so leave it to probes to judge multicast.
-            let is_long = request
-                .claim()
-                .is_some_and(|claim| claim.length() == Length::Long);
-            if needed_unicast && !(is_long && config.remote) {
-                paths.assume_unreached(config);
-            }
+        let is_conclusive = !needed_unicast || (has_tried_group && !congestion.sees_overload(now));
+        if !is_conclusive {
+            return needed_unicast;
+        }
+
+        if request.role().is_operation() {
+            self.completed(request, config);
+        }
+
+        // A saturated link drops long requests first, so leave it to probes to judge multicast.
+        let is_long = request
+            .claim()
+            .is_some_and(|claim| claim.length() == Length::Long);
+        if needed_unicast && !(is_long && config.remote) {
+            paths.assume_unreached(config);
         }
         needed_unicast
     }
@@ -224,6 +222,7 @@ impl Routing {
         }
     }
 
+    /// Steers later requests away from the path on which `request` timed out.
     pub(crate) fn timed_out(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),

@@ -26,23 +26,16 @@ const OPEN_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
-    /// Nodes that get a unicast copy of each request.
     unreached: Vec<Address>,
-    /// The last multicast probe.
     probe: Option<ProbeId>,
-    /// Nodes that haven't answered it.
     awaited: Vec<Address>,
     /// Requests since that probe, counted only if the nodes are remote.
     requests: u32,
-    /// Earliest time for the next multicast probe.
     probe_at: Instant,
-    /// When unicast probes were last sent.
     opened: Instant,
-    /// Earliest time for the next unicast probes.
     open_at: Instant,
     /// Whether `unreached` was confirmed by a probe rather than assumed.
     is_confirmed: bool,
-    /// Whether we've warned about an unreached node and not yet logged the recovery.
     is_reported: bool,
 }
 
@@ -129,6 +122,7 @@ impl Paths {
             };
         }
 
+        // Nodes that haven't answered the previous probe by now are unreached.
         if !self.awaited.is_empty() {
             self.unreached = std::mem::take(&mut self.awaited);
             self.is_confirmed = true;
@@ -145,8 +139,8 @@ impl Paths {
         }
     }
 
-    /// Disregards the last probe, whose replies a full queue may have dropped. Sending copies to
-    /// the silent nodes would only make that queue worse.
+    /// Disregards the last probe, because a full queue may have dropped its replies and unicast
+    /// copies would only make that worse.
     pub(crate) fn disregard_probe(&mut self) {
         self.awaited.clear();
     }
@@ -212,7 +206,7 @@ impl Paths {
     }
 }
 
-/// Returns the probe's header, or `None` if it couldn't be sent.
+/// Sends a probe to `target` and returns its header, or `None` if it couldn't be sent.
 fn send_probe(
     target: Target,
     spare_rid: impl FnOnce() -> Option<u16>,

@@ -1,10 +1,7 @@
-//! Spreads direct reads across the nodes.
-
 use std::time::Duration;
 
 use crate::{Address, Instant};
 
-/// How long an unresponsive node gets no direct reads.
 pub(super) const AVOID_FOR: Duration = Duration::from_secs(1);
 
 /// Caps the ratio between two nodes' shares, so that we notice when the slowest speeds up.
@@ -25,7 +22,6 @@ pub(super) struct Readers {
 #[derive(Clone, Copy, Debug)]
 struct Reader {
     node: Address,
-    /// Latest reply to any operation.
     heard: Instant,
     avoid_until: Instant,
     /// Smoothed response time of direct reads, in nanoseconds.
@@ -35,13 +31,14 @@ struct Reader {
 }
 
 impl Reader {
-    /// The estimate falls faster than it rises, because a slow node gets few chances to correct it.
-    fn observe(&mut self, took: Duration) {
-        let took = took.min(AVOID_FOR).as_nanos() as u64;
+    /// Updates the smoothed response time. It falls faster than it rises, because a slow node gets
+    /// few chances to correct it.
+    fn observe(&mut self, sample: Duration) {
+        let sample = sample.min(AVOID_FOR).as_nanos() as u64;
         self.delay = Some(match self.delay {
-            None => took,
-            Some(old) if took < old => (old + took) / 2,
-            Some(old) => (3 * old + took) / 4,
+            None => sample,
+            Some(old) if sample < old => (old + sample) / 2,
+            Some(old) => (3 * old + sample) / 4,
         });
     }
 }
@@ -56,29 +53,28 @@ impl Readers {
         readers
     }
 
-    /// Replaces the nodes, keeping the state of those that remain.
     pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
-        let known = std::mem::take(&mut self.nodes);
-        let reader = |node: &Address| known.iter().find(|reader| reader.node == *node).copied();
-        let fresh = |node| Reader {
-            node,
-            heard: Instant::ZERO,
-            avoid_until: Instant::ZERO,
-            delay: None,
-            pass: 0,
+        let previous = std::mem::take(&mut self.nodes);
+        let reader_for = |&node: &Address| {
+            let existing = previous.iter().find(|reader| reader.node == node);
+            existing.copied().unwrap_or(Reader {
+                node,
+                heard: Instant::ZERO,
+                avoid_until: Instant::ZERO,
+                delay: None,
+                pass: 0,
+            })
         };
 
-        self.nodes = nodes
-            .iter()
-            .map(|node| reader(node).unwrap_or_else(|| fresh(*node)))
-            .collect();
+        self.nodes = nodes.iter().map(reader_for).collect();
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = Address> {
         self.nodes.iter().map(|reader| reader.node)
     }
 
-    /// Picks the node for a request with that many `reads`, or `None` if all are unresponsive.
+    /// Picks the available node with the lowest pass, and charges it for that many `reads`. Returns
+    /// `None` if all nodes are unresponsive.
     pub(super) fn next(&mut self, now: Instant, reads: usize) -> Option<Address> {
         let len = self.nodes.len();
         let first = self.first.checked_rem(len)?;
@@ -94,7 +90,8 @@ impl Readers {
             node, delay, pass, ..
         } = self.nodes[chosen];
 
-        // Saturate, so that a silent node doesn't build up credit for the reads that it missed.
+        // Make the passes relative to the chosen node's. Saturating keeps a silent node from
+        // building up credit for the reads that it missed.
         for reader in &mut self.nodes {
             reader.pass = reader.pass.saturating_sub(pass);
         }
@@ -104,15 +101,20 @@ impl Readers {
         Some(node)
     }
 
-    /// Records a reply. `took` is the response time if it was a direct read.
-    pub(super) fn answered(&mut self, now: Instant, node: Address, took: Option<Duration>) {
+    /// Records a reply, with its response time if it was a direct read.
+    pub(super) fn answered(
+        &mut self,
+        now: Instant,
+        node: Address,
+        response_time: Option<Duration>,
+    ) {
         let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else {
             return;
         };
         reader.heard = now;
         reader.avoid_until = now;
-        if let Some(took) = took {
-            reader.observe(took);
+        if let Some(response_time) = response_time {
+            reader.observe(response_time);
         }
     }
 

@@ -14,7 +14,6 @@ use crate::client::request::Request;
 use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
 
-/// Initial and minimum limit on operations per bundle.
 const LIMIT_MIN: usize = 2;
 
 /// Operations to send unbundled after even the smallest bundle got separate replies.
@@ -33,14 +32,12 @@ const CAP_DURATION_MAX: u16 = 1024;
 /// their limit since.
 const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
-/// Space left in an open request.
 #[derive(Clone, Copy, Debug, Default)]
 struct Space {
     operations: usize,
     bytes: usize,
 }
 
-/// A run of separate replies to writes.
 #[derive(Debug)]
 struct Burst {
     start: Instant,
@@ -55,27 +52,22 @@ struct Cap {
     /// Initial value of `requests_left`. Reset by a late reply to `rid`, or by a reply to a bundle
     /// of twice the size after the cap has expired.
     duration: u16,
-    /// The unanswered bundle.
     rid: u16,
 }
 
 /// Unsent requests and the adaptive limits on their size. Arrays are indexed by [`Class`].
 ///
-/// Bundling only helps if the replies share a packet too. Slow operations, long replies and work
-/// done on worker threads are answered separately, so most of those are sent separately to spread
-/// them across the nodes. Every node executes writes anyway, so bundling short writes always helps.
+/// Bundling only helps if the replies share a packet too. Slow operations, long replies and work on
+/// worker threads are answered separately, so they are mostly sent separately too, which spreads
+/// them across the nodes. Short writes always benefit, because every node executes them anyway.
 #[derive(Debug)]
 pub(crate) struct Bundles {
     /// Oldest first. The last one is open.
     unsent: [VecDeque<RequestId>; 2],
     space: [Space; 2],
-    /// Number of operations in unsent requests.
     gathered: [usize; 2],
-    /// Their total size in bytes, including item headers.
     len: usize,
-    /// Maximum operations per request.
     limits: [usize; 2],
-    /// Operations to send unbundled before trying bundles again.
     alone: [u8; 2],
     burst: Burst,
     cap: Cap,
@@ -101,7 +93,6 @@ impl Bundles {
         }
     }
 
-    /// Returns the open request for `class`, if an operation of `len` bytes fits.
     #[inline]
     pub(super) fn open_request(&self, class: Class, len: usize) -> Option<RequestId> {
         let space = self.space[class as usize];
@@ -111,6 +102,7 @@ impl Bundles {
         self.unsent[class as usize].back().copied()
     }
 
+    /// Makes `id` the bundle that new operations of `class` join.
     #[inline]
     pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
         let class = class as usize;
@@ -188,15 +180,16 @@ impl Bundles {
         }
 
         let is_known_size = len_of(request) <= self.answered_len;
-        let timeouts = if is_known_size {
+        let timeouts_min = if is_known_size {
             KNOWN_LENGTH_TIMEOUTS
         } else {
             1
         };
-        request.timeouts() >= timeouts
+        request.timeouts() >= timeouts_min
     }
 
-    /// Adapts the limits to a bundle's first reply packet, which `answered` that many operations.
+    /// Adapts the size limits to the first reply packet of a bundle, which `answered` that many
+    /// operations.
     #[inline]
     pub(super) fn record_answered(&mut self, request: &mut Request, answered: usize) {
         if request.operations().len() > 1 && !request.was_answered() {
@@ -215,8 +208,8 @@ impl Bundles {
 
     /// Caps bundles at half the size of one with `sent` operations that got no reply.
     ///
-    /// If size was the cause, every such bundle would cost two timeouts. The cap lasts longer each
-    /// time that this recurs after it expires.
+    /// Otherwise, if the size was the cause, every such bundle would cost two timeouts. The cap
+    /// lasts longer each time that it is needed again.
     pub(super) fn unanswered(&mut self, rid: u16, sent: usize) {
         if self.cap.requests_left == 0 {
             self.cap.duration = (8 * self.cap.duration).clamp(CAP_DURATION_MIN, CAP_DURATION_MAX);
@@ -263,14 +256,14 @@ impl Bundles {
     /// operations.
     pub(crate) fn answered(&mut self, class: Class, sent: usize, answered: usize) {
         let limit = &mut self.limits[class as usize];
-        // Shrink by only a quarter, because a node also splits replies when it happens to poll the
-        // network.
-        let kept = if answered >= sent {
+        // Shrink by only a quarter, because a node also splits replies whenever it happens to poll
+        // the network.
+        let reduced = if answered >= sent {
             *limit
         } else {
             *limit * 3 / 4
         };
-        *limit = kept.max(2 * answered).max(LIMIT_MIN);
+        *limit = reduced.max(2 * answered).max(LIMIT_MIN);
 
         if answered < LIMIT_MIN && *limit == LIMIT_MIN {
             self.alone[class as usize] = ALONE_FOR;
@@ -278,7 +271,6 @@ impl Bundles {
     }
 }
 
-/// Size of a bundle's body, including item headers.
 fn len_of(bundle: &Request) -> usize {
     bundle
         .operations()

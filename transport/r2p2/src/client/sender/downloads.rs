@@ -3,7 +3,6 @@
 //! A *download* requests the missing packets of one response in *passes* from first to last. Any
 //! missing packet before its cursor is in flight or lost, so it needs no per-packet state. If
 //! nothing arrives for a timeout, the next pass starts.
-//!
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,43 +16,32 @@ use crate::reassembly::Reassembler;
 use crate::wire::{Extensions, Header, Mark, MessageType, Policy, Pull, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// Consecutive passes without a new packet after which a download is abandoned.
 const STALLED_PASSES_MAX: u32 = 2;
 
 /// Incomplete responses. Older operations are served first.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
-    /// Sum of [`Download::pulled`].
     pulled: usize,
 }
 
 #[derive(Debug)]
 struct Download {
     from: Address,
-    /// Header of any packet of the response.
     header: Header,
-    /// When the first packet arrived.
     began: Instant,
-    /// When a new packet last arrived or was pulled.
     active: Instant,
-    /// Whether any packet carried a congestion mark.
     is_marked: bool,
     cursor: u16,
     /// Leading packets that the server sends unprompted. 0 after the first pass.
     unasked: u16,
-    /// Packets pulled or received unprompted in this pass.
     asked: usize,
-    /// Packets pulled in this pass that haven't arrived.
     pulled: usize,
-    /// Pulled packets received since the last [`Flight`] was reported.
     arrived: usize,
     timed: Option<TimedPull>,
-    /// Passes started since a new packet last arrived.
     fruitless: u32,
 }
 
-/// The pull whose round trip is being measured.
 #[derive(Debug)]
 struct TimedPull {
     first_packet: u16,
@@ -98,7 +86,8 @@ impl Downloads {
             .is_some_and(|download| download.is_marked)
     }
 
-    /// Records a new packet. Returns a congestion sample about once per round trip.
+    /// Records a packet of the response to request `id`, starting a download if necessary. Returns
+    /// a congestion sample about once per round trip.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -106,13 +95,13 @@ impl Downloads {
         from: Address,
         header: &Header,
     ) -> Option<Flight> {
-        let is_same = |download: &Download| {
+        let is_same_response = |download: &Download| {
             download.from == from
                 && download.header.extensions.entry_index == header.extensions.entry_index
         };
         // Several nodes may answer. Stick with the first for as long as it makes progress.
         match self.by_request.get(&id) {
-            Some(download) if is_same(download) => {}
+            Some(download) if is_same_response(download) => {}
             Some(download) if download.fruitless == 0 => return None,
             _ => {
                 self.remove(id);
@@ -147,15 +136,14 @@ impl Downloads {
         })
     }
 
-    /// Pulls missing packets for as long as the window allows.
     pub(super) fn send_pulls(
         &mut self,
         now: Instant,
         congestion: &mut Congestion,
         cx: &mut Context,
     ) {
-        while let room @ 1.. = congestion.pull_allowance(now, self.pulled)
-            && let Some((server, response, pull)) = self.next_pull(now, room, &cx.reassembler)
+        while let allowance @ 1.. = congestion.pull_allowance(now, self.pulled)
+            && let Some((server, response, pull)) = self.next_pull(now, allowance, &cx.reassembler)
         {
             let Extensions {
                 session,
@@ -184,20 +172,21 @@ impl Downloads {
         }
     }
 
-    /// Returns the next pull of up to `room` packets, with the server and response that it is for.
+    /// Returns the next pull of at most `packets_max` packets, with the server and response that it
+    /// is for.
     fn next_pull(
         &mut self,
         now: Instant,
-        room: usize,
+        packets_max: usize,
         reassembler: &Reassembler,
     ) -> Option<(Address, Header, Pull)> {
         self.by_request.values_mut().find_map(|download| {
-            let pull = Pull::of(download.missing(reassembler)?.take(room))?;
+            let pull = Pull::of(download.missing(reassembler)?.take(packets_max))?;
             let first = pull.packets().next()?;
             let last = pull.packets().next_back()?;
             let count = pull.packets().count();
 
-            // Early in a repeated pass, a packet could be answering an older pull.
+            // Don't time a repeated pass, because a packet could be answering an older pull.
             if download.fruitless == 0 {
                 download.timed.get_or_insert(TimedPull {
                     first_packet: first,
@@ -233,6 +222,7 @@ impl Downloads {
             .missing(reassembler)
             .map(|mut missing| missing.next().is_some());
         match has_unpulled {
+            // The download is only waiting for window space.
             Some(true) if download.pulled == 0 => Progress::Moving(wait),
             Some(_) if idle < wait => Progress::Moving(wait - idle),
             Some(_) if download.fruitless < STALLED_PASSES_MAX => {
@@ -304,7 +294,6 @@ impl Download {
         Some(arrived.missing(self.cursor))
     }
 
-    /// Counts the missing packets before the cursor.
     fn lost(&self, reassembler: &Reassembler) -> usize {
         let Some(arrived) = reassembler.arrived(self.from, &self.header) else {
             return 0;

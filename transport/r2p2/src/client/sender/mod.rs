@@ -1,13 +1,4 @@
 //! Requests in flight, from first transmission to completion.
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `requests` | Request table |
-//! | `rids` | Wire id allocation |
-//! | `timers` | Timer heap |
-//! | `bundles` | Batching and bundle size |
-//! | `repair` | Selective retransmission of long requests |
-//! | `downloads` | Pulling long replies |
 
 mod bundles;
 mod downloads;
@@ -42,7 +33,6 @@ use requests::{Requests, SendOrder};
 #[derive(Clone, Copy)]
 pub(crate) struct Response<'a> {
     pub(crate) now: Instant,
-    /// When its first packet arrived.
     pub(crate) arrived: Instant,
     pub(crate) from: Address,
     pub(crate) extensions: &'a Extensions,
@@ -59,18 +49,15 @@ pub(crate) struct Sender {
     requests: Requests,
     bundles: Bundles,
     buffers: Buffers,
-    /// New requests whose packets the caller hasn't polled yet.
     fresh: Vec<RequestId>,
     downloads: Downloads,
     congestion: Congestion,
     routing: Routing,
     paths: Paths,
     rtt: RttEstimator,
-    /// Minimum initial timeout for admin requests.
     admin_wait: Duration,
     /// Latest reply or DROP for a non-admin request, or change of cluster id.
     heard: Instant,
-    /// When a request was last sent with nothing else in flight.
     waits_since: Instant,
 }
 
@@ -140,6 +127,7 @@ impl Sender {
             .congestion
             .claim(now, length, len, copies, operation.deadline);
 
+        // Operations that can't be bundled go out immediately.
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
@@ -177,7 +165,6 @@ impl Sender {
         id
     }
 
-    /// Flushes the bundles that are still being filled.
     #[inline(never)]
     pub(crate) fn send_unsent(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         while self.bundles.has_unsent()
@@ -193,7 +180,6 @@ impl Sender {
         }
     }
 
-    /// Queues new requests, pulls, and paced packets that are due.
     #[inline]
     pub(crate) fn send_due(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         if self.bundles.has_unsent() {
@@ -208,7 +194,6 @@ impl Sender {
         }
     }
 
-    /// Timestamps new requests as the caller polls their packets.
     #[inline]
     pub(crate) fn mark_polled(&mut self, now: Instant) {
         while let Some(id) = self.fresh.pop() {
@@ -262,7 +247,6 @@ impl Sender {
         }
     }
 
-    /// Creates an empty request for the operation `ticket`.
     fn start(
         &mut self,
         now: Instant,
@@ -414,10 +398,10 @@ impl Sender {
         self.paths.nodes_changed(&cx.config);
 
         let wait = self.rtt.timeout();
-        let is_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
+        let was_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
         let ids = self
             .requests
-            .select(|request| is_sent(request) && !request.is_backing_off());
+            .select(|request| was_sent(request) && !request.is_backing_off());
         for id in ids {
             let Some(request) = self.requests.find_mut(id) else {
                 continue;
@@ -446,7 +430,7 @@ impl Sender {
         {
             if let Some(claim) = request.claim() {
                 self.congestion
-                    .gave_up(now, claim, request.polled_at(), &mut cx.rng);
+                    .on_abandoned(now, claim, request.polled_at(), &mut cx.rng);
             }
             self.give_up(now, id, position, sessions, cx);
         }
@@ -459,6 +443,7 @@ impl Sender {
             return;
         }
 
+        // If a long reply is being pulled, its download handles the timeout.
         let timeout = self.rtt.timeout();
         match self
             .downloads
@@ -502,9 +487,9 @@ impl Sender {
             return;
         };
 
-        // As in TCP RACK, only a reply to a later operation indicates loss. Otherwise each
-        // operation in a long queue is retransmitted seven times, and keep-alives expire behind the
-        // copies.
+        // While the window is overfull, only a reply to a later operation indicates loss, as in TCP
+        // RACK. Otherwise each operation in a long queue would be retransmitted seven times, and
+        // keep-alives would expire behind the copies.
         let is_overtaken = self.requests.is_overtaken(SendOrder::last(id, request));
         let session = sessions.table.extension(request.role(), &cx.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
@@ -516,7 +501,7 @@ impl Sender {
             self.wake_after(now, id, self.rtt.timeout(), sessions, cx);
             return;
         }
-        let is_withheld = is_probed && !is_overtaken;
+        let should_withhold = is_probed && !is_overtaken;
 
         if self.bundles.should_split(request) {
             let count = request.operations().len();
@@ -540,8 +525,8 @@ impl Sender {
         };
         if !matches!(part, Part::Round(_)) {
             cx.counters.timeouts += 1;
-            // An inquiry will reveal any loss, so only its own timeout counts. Otherwise every
-            // reply from a distant node would halve a small window.
+            // An inquiry will reveal any loss, so shrink the window only if the inquiry times out
+            // too. Otherwise every reply from a distant node would halve a small window.
             let exempt_timeouts = if part == Part::Inquiry { 1 } else { 0 };
             if let Some(claim) = request.claim()
                 && request.timeouts() == exempt_timeouts
@@ -558,7 +543,7 @@ impl Sender {
         }
 
         let wait = request.wait();
-        if is_withheld && part == Part::Whole {
+        if should_withhold && part == Part::Whole {
             cx.counters.retransmissions_deferred += 1;
             self.requests.withhold(id);
             self.wake_after(now, id, wait, sessions, cx);
@@ -567,7 +552,8 @@ impl Sender {
         self.retransmit(now, id, part, wait, sessions, cx);
     }
 
-    /// Returns `false`, and tries again after `wait`, if the transmit queue is full.
+    /// Retransmits `part` of a request. If the transmit queue is full, retries after `wait` instead
+    /// and returns `false`.
     fn retransmit(
         &mut self,
         now: Instant,
@@ -626,11 +612,11 @@ impl Sender {
 
         // A long reply needs its own timer.
         let id = self.requests.detach(id, position);
-        let began = self
+        let first_arrival = self
             .requests
             .find_mut(id)
             .map_or(arrived, |request| request.record_reply(arrived));
-        (id, began)
+        (id, first_arrival)
     }
 
     #[inline]
@@ -640,7 +626,7 @@ impl Sender {
         }
     }
 
-    /// Records an unbundled response that arrived while other operations were held.
+    /// Lets the bundle limit grow if `response` is a separate reply to a short write.
     #[inline]
     pub(crate) fn record_answered_alone(
         &mut self,
@@ -657,7 +643,8 @@ impl Sender {
         }
     }
 
-    /// Feeds a response to the RTT estimator, congestion control and routing.
+    /// Feeds a response to the RTT estimator, congestion control and routing. Returns the request's
+    /// role if it's still in flight.
     #[inline]
     pub(crate) fn apply_signals(
         &mut self,
@@ -677,14 +664,15 @@ impl Sender {
         let role = request.role();
         let timing = extensions.timing;
 
-        // The servers may have held the request since before its latest transmission.
+        // If the servers have held the request since before its latest transmission, they are
+        // answering an earlier one.
         let answers_earlier_copy =
             timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
 
-        let mut answered = None;
+        let mut answered_transmission = None;
         let is_opening = self.congestion.is_enabled() && matches!(role, Role::Open { .. });
         if request.claim().is_some() || is_opening {
             let was_retransmitted = request.attempts() > 1;
@@ -716,7 +704,7 @@ impl Sender {
             } else {
                 request.last_sent()
             };
-            answered = Some(SendOrder { sent, id });
+            answered_transmission = Some(SendOrder { sent, id });
         }
 
         let mut needed_unicast = false;
@@ -736,11 +724,12 @@ impl Sender {
         }
 
         self.requests
-            .release_overtaken(now, answered, needed_unicast);
+            .release_overtaken(now, answered_transmission, needed_unicast);
         Some(role)
     }
 
-    /// Handles a packet of an incomplete response. Duplicates get here only to resume a download.
+    /// Advances the download of a long response by one packet, and feeds any completed round trip
+    /// to congestion control.
     pub(crate) fn handle_part(&mut self, id: RequestId, datagram: &Datagram<'_>) {
         let &Datagram {
             now,
@@ -766,6 +755,7 @@ impl Sender {
         }
     }
 
+    /// Schedules a retransmission to the group after the presumed leader replied NOT LEADER.
     pub(crate) fn handle_not_leader(
         &mut self,
         now: Instant,
@@ -783,6 +773,8 @@ impl Sender {
         self.wake_after(now, id, cx.config.retransmit_min, sessions, cx);
     }
 
+    /// Handles a DROP by backing off before the next retransmission, or by failing a sessionless
+    /// operation.
     pub(crate) fn handle_drop(
         &mut self,
         now: Instant,
@@ -879,7 +871,6 @@ impl Sender {
         })
     }
 
-    /// Abandons the operation at `position`, with an unknown outcome.
     pub(crate) fn give_up(
         &mut self,
         now: Instant,
@@ -910,19 +901,18 @@ impl Sender {
         } else {
             Outcome::Unknown
         };
-        let mut end = Some((position, outcome));
-        self.end(id, None, None, sessions, cx, |_| end.take());
+        let mut abandoned = Some((position, outcome));
+        self.end(id, None, None, sessions, cx, |_| abandoned.take());
     }
 
-    /// Completes all requests whose role is `wanted`, oldest first.
     pub(crate) fn end_all(
         &mut self,
-        wanted: fn(Role) -> bool,
+        predicate: fn(Role) -> bool,
         outcome: &Outcome,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        for id in self.requests.select(|request| wanted(request.role())) {
+        for id in self.requests.select(|request| predicate(request.role())) {
             self.end_request(id, outcome, sessions, cx);
         }
     }
@@ -961,7 +951,7 @@ impl Sender {
         };
         let has_completion = role.has_completion();
 
-        let mut ended = 0;
+        let mut completed = 0;
         while let Some((position, outcome)) = next(request)
             && let Some(Operation {
                 ticket,
@@ -970,7 +960,7 @@ impl Sender {
                 ..
             }) = request.take(position)
         {
-            ended += 1;
+            completed += 1;
             if let Some(session) = &mut session {
                 session.end(seq);
             }
@@ -986,12 +976,12 @@ impl Sender {
                 cx.output.complete(completion, &mut cx.counters);
             }
         }
-        if ended == 0 {
+        if completed == 0 {
             return;
         }
 
-        if let Some(claim) = self.requests.finish_removal(id, ended) {
-            self.congestion.release(claim, ended);
+        if let Some(claim) = self.requests.finish_removal(id, completed) {
+            self.congestion.release(claim, completed);
         }
         if !self.downloads.is_empty() {
             self.downloads.remove(id);
@@ -1051,7 +1041,6 @@ impl Sender {
         Some(self.heard.max(self.waits_since))
     }
 
-    /// Ignores admin requests.
     const fn awaits_replies(&self, sessions: &Sessions) -> bool {
         self.requests.in_flight() > 0 || sessions.awaits_reply()
     }

@@ -1,5 +1,3 @@
-//! Schedules the retransmission of packets that an ACK reports missing.
-
 use std::time::Duration;
 
 use crate::client::congestion::{Congestion, Flight};
@@ -13,14 +11,14 @@ const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Repair {
     Nothing,
-    /// Send the next round immediately.
     Now,
     /// Arm the request's timer with this delay.
     After(Duration),
 }
 
 impl Repair {
-    /// Applies an ACK to `request` and the windows. Returns `None` if it is unusable.
+    /// Applies an ACK to the request's upload and the congestion windows, and decides when to
+    /// retransmit. Returns `None` if the ACK is unusable.
     pub(super) fn plan(
         request: &mut Request,
         datagram: &Datagram<'_>,
@@ -65,21 +63,22 @@ impl Repair {
                 .max(upload.packets().min(UNASKED_PACKETS).into());
             congestion.packets_lost(now, claim, Flight { packets, ..round }, lost);
         }
-        // Any other inquiry may have queued behind the whole request, which isn't a standing queue.
+        // Only sample the RTT of an inquiry that was sent with the round. Others may have queued
+        // behind the whole request, which isn't a standing queue.
         if inquired == Some(round.sent) {
             congestion.flight_ended(now, from, round, Some(arrived), 0);
         }
 
-        let asked = ack.inquired.unwrap_or(round.sent);
+        let inquired_at = ack.inquired.unwrap_or(round.sent);
         let pause = match next {
             Next::Nothing => return Some(Self::Nothing),
             Next::Round => congestion
-                .pause_between_rounds(now.since(asked))
+                .pause_between_rounds(now.since(inquired_at))
                 .max(pause_min)
                 .min(ROUND_PAUSE_MAX),
             Next::AwaitReply => match claim {
                 Some(claim) => congestion
-                    .await_reply(now, from, claim, asked)
+                    .await_reply(now, from, claim, inquired_at)
                     .max(wait / 2),
                 None => wait / 2,
             },

@@ -1,5 +1,3 @@
-//! The table of requests in flight, indexed by rid and by timer.
-
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -19,7 +17,6 @@ use crate::client::request::{Operation, Request, Role};
 pub(crate) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
-    /// Empty operation buffers for reuse.
     spare: Vec<VecDeque<Operation>>,
     /// Operations, excluding admin and internal requests.
     in_flight: usize,
@@ -33,11 +30,9 @@ pub(crate) struct Requests {
     withheld: BTreeSet<SendOrder>,
     /// The latest transmission that was answered. Earlier unanswered ones may be lost.
     newest_answered: Option<SendOrder>,
-    /// Cached oldest request with operations. May be stale.
     oldest: Option<RequestId>,
 }
 
-/// Orders transmissions by time, and then by request age.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct SendOrder {
     pub(super) sent: Instant,
@@ -45,7 +40,6 @@ pub(super) struct SendOrder {
 }
 
 impl SendOrder {
-    /// The latest transmission of `request`.
     pub(super) const fn last(id: RequestId, request: &Request) -> Self {
         Self {
             sent: request.last_sent(),
@@ -133,7 +127,7 @@ impl Requests {
         slot.request.as_mut()
     }
 
-    /// Finds the transmitted request with `rid` in which `position` locates an operation.
+    /// Finds a transmitted request with `rid` for which `position` returns an operation's index.
     #[inline]
     pub(crate) fn find_rid(
         &self,
@@ -150,30 +144,29 @@ impl Requests {
     /// Finds an operation's request and position. Only cancellation needs this, so there's no
     /// index.
     pub(crate) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
-        let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
-        older.find_map(|(slot, request)| {
-            let position = request
-                .operations()
-                .binary_search_by_key(&ticket, |operation| operation.ticket)
-                .ok()?;
-            Some((slot.id, position))
-        })
+        self.iter()
+            .filter(|(slot, _)| slot.id.ticket() <= ticket)
+            .find_map(|(slot, request)| {
+                let position = request
+                    .operations()
+                    .binary_search_by_key(&ticket, |operation| operation.ticket)
+                    .ok()?;
+                Some((slot.id, position))
+            })
     }
 
     pub(crate) fn was_issued(&self, rid: u16) -> bool {
         self.rids.was_issued(rid)
     }
 
-    /// Returns a rid for a packet that isn't tracked as a request.
     pub(super) fn spare_rid(&mut self) -> Option<u16> {
         self.rids.skip()
     }
 
-    /// Returns the matching requests, oldest first.
-    pub(super) fn select(&self, wanted: impl Fn(&Request) -> bool) -> Vec<RequestId> {
+    pub(super) fn select(&self, predicate: impl Fn(&Request) -> bool) -> Vec<RequestId> {
         let mut ids: Vec<_> = self
             .iter()
-            .filter(|(_, request)| wanted(request))
+            .filter(|(_, request)| predicate(request))
             .map(|(slot, _)| slot.id)
             .collect();
         ids.sort_unstable();
@@ -220,20 +213,20 @@ impl Requests {
             return id;
         };
 
-        let (own, operations) = self.reserve(ticket);
+        let (detached_id, operations) = self.reserve(ticket);
         let request = self
             .find_mut(id)
             .map(|bundle| bundle.detach(position, operations));
         if let Some(request) = &request {
-            self.detached.insert((request.rid(), own));
+            self.detached.insert((request.rid(), detached_id));
             if self.withheld.contains(&SendOrder::last(id, request)) {
-                self.withheld.insert(SendOrder::last(own, request));
+                self.withheld.insert(SendOrder::last(detached_id, request));
             }
         }
 
-        self.slots[own.slot()].request = request;
-        self.arm(own);
-        own
+        self.slots[detached_id.slot()].request = request;
+        self.arm(detached_id);
+        detached_id
     }
 
     pub(super) fn arm(&mut self, id: RequestId) {
@@ -245,7 +238,7 @@ impl Requests {
     /// Returns whether a short request can skip its first retransmission because the oldest
     /// request, which timed out with it, will detect any loss.
     pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
-        let sent = match self.find(id) {
+        let last_sent = match self.find(id) {
             Some(request) if request.is_short() && request.timeouts() == 0 => request.last_sent(),
             _ => return false,
         };
@@ -263,7 +256,7 @@ impl Requests {
         };
 
         let timed_out_together =
-            oldest.timeouts() == 0 || (oldest.timeouts() == 1 && oldest.last_sent() >= sent);
+            oldest.timeouts() == 0 || (oldest.timeouts() == 1 && oldest.last_sent() >= last_sent);
         timed_out_together
             && oldest.is_short()
             && !oldest.is_backing_off()
@@ -292,8 +285,8 @@ impl Requests {
         self.newest_answered > Some(copy)
     }
 
-    /// Releases the deferred retransmissions of requests that were sent before the `answered` one.
-    /// `None` means that the reply says nothing about other requests.
+    /// Makes the deferred retransmissions due for all requests that were sent before the `answered`
+    /// one, if any.
     ///
     /// If the reply `needed_unicast`, they count as timeouts so that they fall back to unicast too.
     #[inline]
@@ -327,7 +320,6 @@ impl Requests {
         Some((at, self.find(id)?.timer_reason(at)))
     }
 
-    /// Checks the timers, rids and counts against the stored requests.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let mut timers = 0;
         let mut in_flight = 0;
@@ -409,7 +401,6 @@ impl Requests {
         }
     }
 
-    /// Reserves a slot, and returns the new id with an empty operation buffer.
     #[inline(always)]
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
@@ -441,6 +432,7 @@ impl Requests {
         if self.detached.is_empty() {
             self.rids.release(rid);
         } else if !self.detached.remove(&(rid, id)) {
+            // This request owned the rid.
             let successor = self.detached_with(rid).next();
             match successor {
                 Some(successor) => {

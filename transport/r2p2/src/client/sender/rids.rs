@@ -1,5 +1,3 @@
-//! Allocates rids, the 16-bit request ids on the wire.
-
 use std::collections::VecDeque;
 
 use crate::client::ids::RequestId;
@@ -9,7 +7,6 @@ use crate::client::ids::RequestId;
 /// This maximizes the time before a rid is reused, so that late replies can drain.
 #[derive(Debug)]
 pub(super) struct Rids {
-    /// Highest rid, which doubles as a mask.
     last: u16,
     next: u16,
     issued: u64,
@@ -31,8 +28,8 @@ impl Rids {
         }
     }
 
-    /// Returns `None` if all rids are in flight. `outstanding_max` limits that to half of them, so
-    /// this checks fewer than two on average.
+    /// Assigns the next free rid to `id`, or returns `None` if all are in flight. At most half are,
+    /// so this checks fewer than two on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
         let rid = self.take(Some(id))?;
         self.in_flight += 1;
@@ -74,6 +71,7 @@ impl Rids {
         rid <= self.last && u64::from(self.age(rid)) < self.issued
     }
 
+    /// Advances to the next free rid and records its `owner`. Returns `None` if all are in flight.
     #[inline]
     fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.last) + 1;
@@ -100,7 +98,6 @@ impl Rids {
         }
     }
 
-    /// Number of rids that the counter has passed since `rid`.
     const fn age(&self, rid: u16) -> u16 {
         self.next.wrapping_sub(1).wrapping_sub(rid) & self.last
     }

@@ -1,5 +1,3 @@
-//! Request timers.
-
 use crate::Instant;
 use crate::client::ids::RequestId;
 
@@ -74,11 +72,13 @@ impl Timers {
     /// Stores `timer` at `position` and restores the heap order.
     #[inline]
     fn sift(&mut self, mut position: usize, timer: Timer) {
+        // Sift up.
         while position > 0 && timer < self.heap[(position - 1) / 2] {
             let parent = (position - 1) / 2;
             self.place(position, self.heap[parent]);
             position = parent;
         }
+        // Sift down.
         while let Some(child) = self.earlier_child(position)
             && self.heap[child] < timer
         {

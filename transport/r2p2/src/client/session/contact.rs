@@ -9,9 +9,7 @@ use crate::Instant;
 
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// When the first unconfirmed session update was sent.
     asked: Option<Instant>,
-    /// When lost contact was last reported.
     reported: Option<Instant>,
     /// Length of the silence, if the application hasn't polled the report yet.
     report: Option<Duration>,
@@ -22,27 +20,35 @@ impl Contact {
         self.asked.get_or_insert(now);
     }
 
-    /// Withdraws a pending report, because the servers have replied.
     pub(super) fn hear(&mut self) {
         self.report = None;
     }
 
-    /// Returns when to report lost contact if an update is unconfirmed: at least `expiry` after
-    /// both the last confirmation (`used`) and the previous report.
-    pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
+    /// Returns when to report lost contact, or `None` if no update is unconfirmed. Reports come at
+    /// least `expiry` after both the last confirmation and the previous report.
+    pub(super) fn report_at(&self, confirmed_at: Instant, expiry: Duration) -> Option<Instant> {
         // If the client stalled and sent its keep-alive late, still give the servers the usual
         // time.
-        let overdue = self.asked? + (expiry - expiry / 4);
-        let since = self.reported.map_or(used, |at| at.max(used));
-        Some(overdue.max(since + expiry))
+        let overdue_at = self.asked? + (expiry - expiry / 4);
+        let period_start = self
+            .reported
+            .map_or(confirmed_at, |at| at.max(confirmed_at));
+        Some(overdue_at.max(period_start + expiry))
     }
 
     /// Creates a report if one is due, replacing any pending one. Returns whether it did.
-    pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
-        let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
+    pub(super) fn report_if_due(
+        &mut self,
+        now: Instant,
+        confirmed_at: Instant,
+        expiry: Duration,
+    ) -> bool {
+        let is_due = self
+            .report_at(confirmed_at, expiry)
+            .is_some_and(|at| at <= now);
         if is_due {
             self.reported = Some(now);
-            self.report = Some(now.since(used));
+            self.report = Some(now.since(confirmed_at));
         }
         is_due
     }

@@ -82,11 +82,9 @@ struct Ready {
 /// earlier ones in the session have been polled.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// Next message expected.
     next: u64,
     /// Out-of-order messages. `None` if the servers discarded the body.
     early: BTreeMap<u64, Option<Bytes>>,
-    /// Highest message known to exist, or 0.
     newest: u64,
     /// Missing ranges up to `newest`, as start and exclusive end.
     gaps: BTreeMap<u64, u64>,
@@ -114,13 +112,18 @@ impl Inbox {
         }
     }
 
-    /// Stores a message, and returns `false` if it is a duplicate or doesn't fit. `first` is the
-    /// oldest message that the servers still have.
-    pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
-        self.expect(number, first);
+    /// Stores a message, and returns `false` if it is a duplicate or doesn't fit. The servers have
+    /// discarded all messages before `oldest_retained`.
+    pub(super) fn accept(
+        &mut self,
+        number: u64,
+        oldest_retained: u64,
+        body: Option<Bytes>,
+    ) -> bool {
+        self.expect(number, oldest_retained);
 
-        // The leader retransmits the next message regardless of space, which earlier sessions may
-        // be using up.
+        // Always accept the message that the application is waiting for, because events from
+        // earlier sessions may be using up the space.
         let cost = cost(body.as_ref());
         let is_awaited = number == self.next && number == self.taken + 1;
         if self.bytes + cost > INBOX_BYTES && !is_awaited {
@@ -131,6 +134,7 @@ impl Inbox {
             return false;
         };
 
+        // Split the gap around this message.
         self.gaps.remove(&start);
         if start < number {
             self.gaps.insert(start, number);
@@ -144,10 +148,13 @@ impl Inbox {
         true
     }
 
-    /// Records that messages exist up to `newest`, and that those before `first` are gone.
-    pub(super) fn expect(&mut self, newest: u64, first: u64) {
+    /// Records that messages exist up to `newest`, and that those before `oldest_retained` are
+    /// gone.
+    pub(super) fn expect(&mut self, newest: u64, oldest_retained: u64) {
         // Keep `newest + 1` from overflowing. No real session gets this far.
-        let newest = newest.max(first.saturating_sub(1)).min(u64::MAX - 1);
+        let newest = newest
+            .max(oldest_retained.saturating_sub(1))
+            .min(u64::MAX - 1);
         if newest > self.newest {
             // Extend the last gap if it's adjacent.
             let start = match self.gaps.last_key_value() {
@@ -157,7 +164,7 @@ impl Inbox {
             self.gaps.insert(start, newest + 1);
             self.newest = newest;
         }
-        self.skip_to(first);
+        self.skip_to(oldest_retained);
     }
 
     pub(super) const fn newest(&self) -> u64 {
@@ -243,9 +250,9 @@ impl Inbox {
             "message {} was taken before it arrived",
             self.taken
         );
-        let is_own = |ready: &Ready| ready.last < self.next;
+        let is_from_this_session = |ready: &Ready| ready.last < self.next;
         invariant!(
-            self.ready.iter().all(is_own),
+            self.ready.iter().all(is_from_this_session),
             "a message of an earlier session has a number in this one"
         );
 
@@ -285,7 +292,6 @@ impl Inbox {
         Ok(())
     }
 
-    /// Moves messages that are now in order from `early` to `ready`.
     fn promote_early(&mut self) {
         while let Some(body) = self.early.remove(&self.next) {
             match body {
@@ -319,6 +325,7 @@ impl Inbox {
         }
     }
 
+    /// Reports `count` messages up to `last` as missed, merging with a preceding report.
     fn miss(&mut self, last: u64, count: u64) {
         if let Some(previous) = self.ready.back_mut()
             && let Event::Missed { count: total } = &mut previous.event

@@ -1,5 +1,3 @@
-//! Sessions and their events.
-
 mod contact;
 mod inbox;
 mod sacks;
@@ -22,9 +20,7 @@ use updates::SessionUpdates;
 /// Session state. It tracks what needs sending, but sends nothing itself.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    /// The open session and earlier ones, with their seqs.
     pub(crate) table: SessionTable,
-    /// Keep-alives and events of the open session.
     pub(crate) updates: SessionUpdates,
 }
 
@@ -40,9 +36,9 @@ impl Sessions {
         self.table.opening().is_some() || self.updates.in_flight().is_some()
     }
 
-    /// Opens a session that was requested at `asked`. Returns `false` if the id can't be a new one.
-    pub(crate) fn open(&mut self, client: u64, asked: Instant) -> bool {
-        let is_new = self.table.open(client, asked);
+    /// Opens a session. Returns `false` if the id is 0 or already in use.
+    pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
+        let is_new = self.table.open(client, requested_at);
         if is_new {
             self.updates.session_opened();
         }
@@ -72,6 +68,7 @@ impl Sessions {
         }
     }
 
+    /// Reassembles an event or probe for the current session, and passes it to the inbox.
     pub(crate) fn handle_event(&mut self, datagram: &Datagram<'_>, cx: &mut Context) {
         let &Datagram {
             now,
@@ -98,8 +95,8 @@ impl Sessions {
             }
         };
 
-        // The rid holds a label. Clear it so that packets of different retransmissions reassemble
-        // into one event.
+        // In an event, the rid field labels the leader's retransmission round. Clear it so that
+        // packets from different rounds reassemble into one event.
         self.updates.record_label(now, header.rid);
         let unlabeled = Header { rid: 0, ..*header };
         match cx.reassembler.accept_parsed(now, from, &unlabeled, payload) {

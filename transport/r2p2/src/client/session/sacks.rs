@@ -10,8 +10,7 @@ use crate::Instant;
 use crate::wire::Sack;
 
 /// Delay before reporting a gap. Events come from different nodes, so most gaps close on their own.
-///
-/// This inflates the RTT that the leader measures, so it must stay below the leader's target delay.
+/// It adds to the RTT that the leader measures, so it must stay below the leader's target delay.
 const REORDERING: Duration = Duration::from_millis(1);
 
 /// Initial timeout for retransmitting a SACK whose gaps remain.
@@ -33,7 +32,6 @@ struct Retransmit {
     backoff: Duration,
 }
 
-/// Decides when to send and retransmit SACKs.
 #[derive(Debug, Default)]
 pub(super) struct Sacks {
     /// Latest label from the leader, to be echoed. Labels identify its retransmission rounds and
@@ -59,9 +57,9 @@ impl Sacks {
         }
     }
 
-    /// Schedules a SACK if there is a new gap, or the leader needs one anyway (`is_news`).
-    pub(super) fn plan(&mut self, now: Instant, is_news: bool, inbox: &Inbox) {
-        self.has_news |= is_news;
+    /// Schedules a SACK if there is a new gap, or if the leader needs one anyway (`is_required`).
+    pub(super) fn plan(&mut self, now: Instant, is_required: bool, inbox: &Inbox) {
+        self.has_news |= is_required;
         let has_new_gap = inbox.is_missing_any(self.covered + 1, inbox.newest());
         if self.planned.is_none() && (self.has_news || has_new_gap) {
             self.planned = Some(Planned {
@@ -71,7 +69,6 @@ impl Sacks {
         }
     }
 
-    /// Returns whether any gap that was already reported is still open.
     pub(super) fn has_reported_gaps(&self, inbox: &Inbox) -> bool {
         inbox.is_missing_any(1, self.covered)
     }
@@ -84,7 +81,8 @@ impl Sacks {
         }
     }
 
-    /// Returns the SACK that is due and its number. Only a new SACK calls `next_number`.
+    /// Returns the new or retransmitted SACK that is due, with its number, and schedules its
+    /// retransmission. Only a new SACK calls `next_number`.
     pub(super) fn take(
         &mut self,
         now: Instant,

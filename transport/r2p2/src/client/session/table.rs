@@ -8,11 +8,9 @@ use crate::client::ids::RequestId;
 use crate::client::request::Role;
 use crate::{Instant, wire};
 
-/// State of the session that new operations use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Current {
     Closed,
-    /// This request to open a session is in flight.
     Opening(RequestId),
     Open(u64),
 }
@@ -24,7 +22,6 @@ pub(crate) struct Session {
     /// Whether each seq from `first_unacked` on has completed. Bounded by the seq window, and never
     /// starts with `true`.
     ended: VecDeque<bool>,
-    /// Number of `false` entries in `ended`.
     outstanding: usize,
     /// Lower bound on when the servers last ordered a request from this session.
     used: Instant,
@@ -42,13 +39,13 @@ struct Unfenced {
 }
 
 impl Session {
-    const fn new(client: u64, asked: Instant) -> Self {
+    const fn new(client: u64, requested_at: Instant) -> Self {
         Self {
             client,
             first_unacked: 1,
             ended: VecDeque::new(),
             outstanding: 0,
-            used: asked,
+            used: requested_at,
             unfenced: None,
         }
     }
@@ -56,21 +53,25 @@ impl Session {
     /// Returns whether the session must be replaced or renewed before its next operation.
     #[inline]
     pub(crate) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
-        let idle_max = || {
-            config
-                .session_expiry
-                .map_or(config.session_idle, |own| own.min(config.session_idle))
+        if self.outstanding > 0 {
+            return false;
+        }
+
+        let idle_max = match config.session_expiry {
+            Some(expiry) => expiry.min(config.session_idle),
+            None => config.session_idle,
         };
-        self.outstanding == 0 && now.since(self.used) > idle_max()
+        now.since(self.used) > idle_max
     }
 
     pub(crate) fn has_space(&self, window: u64) -> bool {
         (self.ended.len() as u64) < window
     }
 
-    /// The caller must have checked [`has_space`](Self::has_space).
+    /// Allocates the next seq. The caller must have checked [`has_space`](Self::has_space).
     fn allocate_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.ended.len() as u64;
+        // Once `first_unacked` has passed all abandoned operations, this one can fence them.
         if let Some(unfenced) = &mut self.unfenced
             && unfenced.by.is_none()
             && !guard!(
@@ -86,19 +87,18 @@ impl Session {
         seq
     }
 
-    /// Marks `seq` as answered or abandoned.
     #[inline]
     pub(crate) fn end(&mut self, seq: u64) {
-        let flag = seq
+        let has_ended = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
             .and_then(|offset| self.ended.get_mut(offset));
-        let Some(flag) = flag else {
+        let Some(has_ended) = has_ended else {
             verify!(false, "seq {seq} ended without being outstanding");
             return;
         };
-        verify!(!*flag, "seq {seq} ended twice");
-        *flag = true;
+        verify!(!*has_ended, "seq {seq} ended twice");
+        *has_ended = true;
         self.outstanding -= 1;
 
         while self.ended.front() == Some(&true) {
@@ -107,6 +107,7 @@ impl Session {
         }
     }
 
+    /// Records that `seq` reached the log, which may fence the abandoned operations.
     fn ordered(&mut self, seq: u64, sent: Instant) {
         self.used = self.used.max(sent);
         self.unfenced = self
@@ -223,11 +224,11 @@ impl SessionTable {
     }
 
     /// Makes `client` the current session. Returns `false` if the id is 0 or already in use.
-    pub(crate) fn open(&mut self, client: u64, asked: Instant) -> bool {
+    pub(crate) fn open(&mut self, client: u64, requested_at: Instant) -> bool {
         if client == 0 || self.get(client).is_some() {
             return false;
         }
-        self.all.push(Session::new(client, asked));
+        self.all.push(Session::new(client, requested_at));
         self.current = Current::Open(client);
         true
     }
@@ -242,7 +243,6 @@ impl SessionTable {
         true
     }
 
-    /// Allocates the next seq of the open session, if any.
     pub(crate) fn allocate_seq(&mut self) -> Option<Role> {
         let client = self.id()?;
         Some(Role::Session {
@@ -251,8 +251,7 @@ impl SessionTable {
         })
     }
 
-    /// Records that a request first `sent` at this time was logged and answered. Updates have
-    /// seq 0.
+    /// Records that a request, first sent at `sent`, was logged and answered. Updates have seq 0.
     pub(crate) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
             session.ordered(seq, sent);
@@ -310,7 +309,6 @@ impl SessionTable {
         })
     }
 
-    /// Checks the sessions against the `roles` of all operations in flight.
     pub(crate) fn check(
         &self,
         roles: impl Iterator<Item = Role>,

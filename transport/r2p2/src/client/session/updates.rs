@@ -39,7 +39,6 @@ struct InFlight {
     fate: Fate,
 }
 
-/// Schedules session updates, and queues events for the application.
 #[derive(Debug)]
 pub(crate) struct SessionUpdates {
     /// Keep-alives are sent only if the client chose an expiry.
@@ -71,7 +70,6 @@ impl SessionUpdates {
         }
     }
 
-    /// Records the label of an event packet, even if the event is still incomplete.
     pub(crate) fn record_label(&mut self, now: Instant, label: u16) {
         self.sacks.record_label(now, label, &self.inbox);
     }
@@ -90,20 +88,19 @@ impl SessionUpdates {
         is_new
     }
 
-    /// Handles a probe, which reveals lost messages. `body` holds the newest message number, and
-    /// `first` is the oldest that the servers still have.
-    pub(crate) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
+    /// Handles a probe, with which the leader reveals lost messages. `body` holds the newest
+    /// message number.
+    pub(crate) fn receive_probe(&mut self, now: Instant, oldest_retained: u64, body: &[u8]) {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else {
             return;
         };
-        self.inbox.expect(newest, first);
-        self.needs_reack |= first.min(newest) <= self.inbox.taken();
+        self.inbox.expect(newest, oldest_retained);
+        self.needs_reack |= oldest_retained.min(newest) <= self.inbox.taken();
 
         let has_gaps = self.inbox.is_missing_any(1, u64::MAX);
         self.sacks.plan(now, has_gaps, &self.inbox);
     }
 
-    /// Returns when to call [`take_sack`](Self::take_sack) next.
     #[inline]
     pub(crate) fn sack_at(&self) -> Option<Instant> {
         self.sacks.due_at()
@@ -166,9 +163,8 @@ impl SessionUpdates {
 
     /// Caps the retransmission timeout of an update.
     ///
-    /// The normal timeout follows the slowest recent replies and may exceed the expiry, so one lost
-    /// keep-alive could end the session. So could a deaf leader, because followers forward only
-    /// retransmissions to it.
+    /// The normal timeout may exceed the expiry, so one lost keep-alive could end the session. A
+    /// deaf leader could end it too, because followers only forward retransmitted updates.
     pub(crate) fn wait_max(&self) -> Duration {
         self.expiry
             .map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
@@ -187,6 +183,7 @@ impl SessionUpdates {
         (role, body.into())
     }
 
+    /// Records that an update was sent as request `id`.
     pub(crate) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
         self.in_flight = Some(InFlight { id, fate });
         self.needs_reack = false;
@@ -199,13 +196,11 @@ impl SessionUpdates {
         }
     }
 
-    /// Records the reply to an update that `acknowledged` messages up to this number.
     pub(crate) fn confirm(&mut self, acknowledged: u64) {
         self.confirmed = self.confirmed.max(acknowledged);
         self.contact = Contact::default();
     }
 
-    /// Records that the update in flight was answered or abandoned.
     pub(crate) fn ended(&mut self) {
         // If a close goes unanswered, the session expires anyway.
         if self.is_closing() {
@@ -241,11 +236,10 @@ impl SessionUpdates {
         self.renewal
     }
 
-    pub(crate) const fn set_renewal(&mut self, asked: Option<Instant>) {
-        self.renewal = asked;
+    pub(crate) const fn set_renewal(&mut self, requested_at: Option<Instant>) {
+        self.renewal = requested_at;
     }
 
-    /// Withdraws a pending [`Event::ContactLost`], because the servers have replied.
     pub(crate) fn heard(&mut self) {
         self.contact.hear();
     }
@@ -255,14 +249,13 @@ impl SessionUpdates {
         self.contact.report_at(sessions.used()?, expiry)
     }
 
-    /// Queues an [`Event::ContactLost`] if one is due, and returns whether it was.
     pub(crate) fn report_lost_contact(&mut self, now: Instant, sessions: &SessionTable) -> bool {
         let Some(expiry) = self.expiry else {
             return false;
         };
         sessions
             .used()
-            .is_some_and(|used| self.contact.report(now, used, expiry))
+            .is_some_and(|used| self.contact.report_if_due(now, used, expiry))
     }
 
     pub(crate) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
