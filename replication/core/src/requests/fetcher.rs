@@ -38,7 +38,6 @@ pub struct FetchLimits {
 }
 
 impl FetchLimits {
-    /// Retry interval for a small body after `attempts` attempts.
     fn backoff(&self, attempts: usize) -> Duration {
         (self.retry_min * (1 << attempts.min(ROUNDS_MAX))).min(self.retry_max)
     }
@@ -57,8 +56,18 @@ impl Default for FetchLimits {
 }
 
 /// Attempts per piece before we give up (more in large groups), since every node that had the body
-/// may have failed. If it's still needed, the leader's retransmitted Append restarts the fetch.
+/// may have failed. The leader's retransmitted Append restarts the fetch if necessary.
 const ROUNDS_MAX: usize = 8;
+
+/// Attempts after which a piece's backoff is put down to an outage. Fewer are normal if the nearest
+/// peer is missing the body or the round trip is long.
+const OUTAGE_ATTEMPTS: usize = 5;
+
+/// Attempts after which a negative reply moves on to the next peer without delay. Beyond that,
+/// probably no peer has the body.
+const IMMEDIATE_RETRIES_MAX: usize = 3;
+
+const TIMEOUT_FACTOR_MAX: usize = 16;
 
 /// How long to deprioritize a peer that was missing a body, as it's often missing the next ones
 /// too.
@@ -70,7 +79,7 @@ const ASSUMED_LEN: usize = 1024;
 /// Timeout multiplier for a body of `len` bytes. Large bodies need longer because the client may
 /// still be retransmitting, and pieces queue up on slow links.
 pub fn timeout_factor(len: usize) -> u32 {
-    len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
+    len.div_ceil(PIECE_LEN).clamp(1, TIMEOUT_FACTOR_MAX) as u32
 }
 
 /// A body that needs to be fetched.
@@ -95,13 +104,13 @@ impl Missing {
         }
     }
 
-    /// A body that follower `by` has reported to the leader in ForwardIds.
-    pub fn from_forward_ids(identity: Digest, by: MemberId) -> Self {
+    /// A body that follower `follower` has reported to the leader in ForwardIds.
+    pub fn from_forward_ids(identity: Digest, follower: MemberId) -> Self {
         Self {
             identity,
             index: 0,
             len: None,
-            ask_first: Some(by),
+            ask_first: Some(follower),
         }
     }
 
@@ -127,10 +136,9 @@ pub enum Fetched {
 pub struct Fetcher {
     limits: FetchLimits,
     wanted: DigestMap<Wanted>,
-    /// Bodies still in their initial delay.
     delayed: BTreeMap<Deadline, Digest>,
-    /// Bodies waiting for window space. They go in log order, because a missing body blocks all
-    /// later entries and peers only keep bodies for a limited time.
+    /// Bodies waiting for window space, in log order, because a missing body blocks all later
+    /// entries and peers only keep bodies for a limited time.
     waiting: BTreeMap<Priority, Digest>,
     in_flight: BTreeMap<PieceId, PieceRequest>,
     /// Retry deadlines for `in_flight`. Retries bypass the window, or a lost reply could occupy a
@@ -184,13 +192,11 @@ struct Priority {
 #[derive(Debug)]
 struct Wanted {
     index: LogIndex,
-    /// End of the initial delay.
     due: Deadline,
     /// For a body known only from ForwardIds, `None` until the first piece arrives.
     len: Option<usize>,
     ask_first: Option<MemberId>,
     holder: Option<Holder>,
-    /// The first piece that hasn't been requested yet.
     next: u32,
     arrived: BTreeMap<u32, Bytes>,
 }
@@ -210,7 +216,6 @@ struct Attempt {
 
 #[derive(Debug)]
 struct PieceRequest {
-    /// When to retry.
     due: Deadline,
     /// Bytes charged to the congestion window.
     len: usize,
@@ -220,7 +225,6 @@ struct PieceRequest {
     timeout: Option<Duration>,
 }
 
-/// Path estimates for one peer.
 #[derive(Debug)]
 struct Source {
     round_trip: RoundTrip,
@@ -322,21 +326,23 @@ impl Fetcher {
         }
 
         let is_len_valid = match wanted.len {
-            Some(expected) => len == expected,
+            Some(expected_len) => len == expected_len,
             None => len <= MESSAGE_LEN_MAX,
         };
-        if !is_len_valid || !self.complete_request(now, from, PieceId::new(identity, piece.number))
-        {
+        let id = PieceId::new(identity, piece.number);
+        if !is_len_valid || !self.complete_request(now, from, id) {
             return Fetched::Unwanted;
         }
 
         let Some(wanted) = self.wanted.get_mut(&identity) else {
             return Fetched::Unwanted;
         };
-        if wanted.len.replace(len).is_none() {
+        let was_len_unknown = wanted.len.replace(len).is_none();
+        if was_len_unknown {
             // Now that we know the length, the remaining pieces can be requested.
             self.waiting.insert(wanted.priority(), identity);
         }
+
         wanted.holder = Some(Holder {
             peer: from,
             heard: now,
@@ -352,7 +358,8 @@ impl Fetcher {
         Fetched::Whole(body)
     }
 
-    /// Returns `false` if `piece` wasn't in flight.
+    /// Retires the request for `piece`, and feeds its round trip into the congestion window and the
+    /// peer's timeout. Returns `false` if the piece wasn't in flight.
     fn complete_request(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
         let Some(request) = self.in_flight.remove(&piece) else {
             return false;
@@ -363,7 +370,7 @@ impl Fetcher {
             .attempts
             .iter()
             .filter(|attempt| attempt.peer == from);
-        let Some((&attempt, source)) = attempts.next().zip(self.sources.get_mut(&from)) else {
+        let (Some(&attempt), Some(source)) = (attempts.next(), self.sources.get_mut(&from)) else {
             self.flow.forget(request.len);
             return true;
         };
@@ -387,8 +394,7 @@ impl Fetcher {
     /// Schedules an early retry for the pieces that `piece` has overtaken.
     ///
     /// Peers answer in order, so an earlier piece that's still missing a quarter of a round trip
-    /// later is lost, as in RACK (RFC 8985). Its regular timeout may be 16 times that of a small
-    /// body.
+    /// later is lost, as in RACK (RFC 8985). Waiting for its timeout could take far longer.
     fn detect_losses(&mut self, now: Instant, piece: PieceId, answered: Attempt) {
         let due = now + now.since(answered.sent) / 4;
         let first = PieceId::new(piece.identity, 0);
@@ -414,17 +420,12 @@ impl Fetcher {
     /// Cuts short the backoff that a body's pieces built up during an outage.
     fn reset_backoff(&mut self, identity: Digest, peer_timeout: Duration) {
         let timeout_factor = self.wanted.get(&identity).map_or(1, Wanted::timeout_factor);
-        let timeout = self
-            .limits
-            .backoff(1)
-            .saturating_mul(timeout_factor)
-            .max(peer_timeout);
+        let backoff = self.limits.backoff(1).saturating_mul(timeout_factor);
+        let timeout = backoff.max(peer_timeout);
 
         for (id, request) in self.in_flight.range_mut(PieceId::all_of(identity)) {
-            // A few attempts are normal if the nearest peer is missing the body or the round trip
-            // is long.
             let count = request.attempts.len();
-            if count < 5 {
+            if count < OUTAGE_ATTEMPTS {
                 continue;
             }
 
@@ -432,10 +433,9 @@ impl Fetcher {
             let last_sent = request.attempts[count - 1].sent;
             request.attempts.drain(..count - 2);
 
+            let due = request.due.at.min(last_sent + timeout);
             self.retries.remove(&request.due);
-            request.due = self
-                .tickets
-                .deadline(request.due.at.min(last_sent + timeout));
+            request.due = self.tickets.deadline(due);
             self.retries.insert(request.due, *id);
         }
     }
@@ -463,14 +463,17 @@ impl Fetcher {
                 .attempts
                 .last()
                 .is_some_and(|last| last.peer == from);
-            if !was_asked_last || request.timeout.take().is_none() {
+            if !was_asked_last {
+                continue;
+            }
+            // Without a timeout, the peer has already responded to this attempt.
+            if request.timeout.take().is_none() {
                 continue;
             }
 
-            // After three attempts it looks as if nobody has the body, so we back off again. No
-            // large reply is in flight, so the interval for a small body is enough.
             let due = match request.attempts.len() {
-                1..4 => now,
+                1..=IMMEDIATE_RETRIES_MAX => now,
+                // No large reply is in flight, so the backoff for a small body is enough.
                 attempts if is_large => request.due.at.min(now + self.limits.backoff(attempts - 1)),
                 _ => continue,
             };
@@ -508,8 +511,10 @@ impl Fetcher {
             .and_then(|(_, identity)| self.wanted.get(identity))
             .map(|wanted| wanted.due.at);
 
-        match delayed.into_iter().chain(waiting).min() {
-            Some(new) if self.can_request() => Some(retry.map_or(new, |retry| retry.min(new))),
+        // First attempts need space in the window, but retries don't.
+        let first_attempt = delayed.into_iter().chain(waiting).min();
+        match first_attempt {
+            Some(due) if self.can_request() => Some(retry.map_or(due, |retry| retry.min(due))),
             _ => retry,
         }
     }
@@ -554,8 +559,8 @@ impl Fetcher {
         fetches
     }
 
-    /// Picks the peer for a piece's next attempt and arms the retry timer. Abandons the whole body
-    /// if the piece has run out of attempts.
+    /// Picks the peer for a piece's next attempt and arms the retry timer. If the piece has run out
+    /// of attempts, abandons the whole body and returns `None`.
     fn start_attempt(
         &mut self,
         now: Instant,
@@ -574,28 +579,26 @@ impl Fetcher {
             source.round_trip.timed_out(timeout);
             // Before the first reply, the timeout may be shorter than the round trip. Treating that
             // as a loss would end slow start.
-            if source
-                .delay
-                .base()
-                .is_some_and(|base| now.since(last.sent) > base)
-            {
+            let base_rtt = source.delay.base();
+            if base_rtt.is_some_and(|rtt| now.since(last.sent) > rtt) {
                 self.flow.lost(now, last.sent, request.len);
             }
         }
+
         if request.attempts.len() >= wanted.rounds_max(peers.len()) {
             self.done(&id.identity);
             return None;
         }
 
-        let mut known = wanted.ask_first;
         if let Some(last) = last {
-            known = None;
             // A holder that stayed silent for a whole timeout may have failed.
             wanted
                 .holder
                 .take_if(|holder| holder.peer == last.peer && holder.heard <= last.sent);
         }
-        let peer = match known.or(wanted.holder.map(|holder| holder.peer)) {
+        let reporter = wanted.ask_first.filter(|_| last.is_none());
+        let holder = wanted.holder.map(|holder| holder.peer);
+        let peer = match reporter.or(holder) {
             Some(peer) if peers.contains(&peer) => peer,
             _ => next_peer(peers, preferred, last.map(|last| last.peer)),
         };
@@ -621,8 +624,8 @@ impl Fetcher {
         Some((peer, item))
     }
 
-    /// Returns the position of a random peer among those with about the lowest round-trip time,
-    /// avoiding any that were recently missing a body. Also prunes the estimates of departed peers.
+    /// Returns the position in `peers` of a random nearby peer, avoiding any that were recently
+    /// missing a body. Also forgets the estimates of departed peers.
     fn pick_nearby_peer(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits {
             retry_min,
@@ -642,8 +645,9 @@ impl Fetcher {
         };
         let ranks: Vec<_> = peers.iter().map(rank).collect();
 
-        let (is_passed_over, lowest) = ranks.iter().copied().min().unwrap_or_default();
-        let cutoff = (is_passed_over, lowest + lowest / 2);
+        // A peer is nearby if its timeout is within 50% of the best one's.
+        let (is_passed_over, lowest_timeout) = ranks.iter().copied().min().unwrap_or_default();
+        let cutoff = (is_passed_over, lowest_timeout + lowest_timeout / 2);
         let nearby: Vec<usize> = (0..peers.len()).filter(|i| ranks[*i] <= cutoff).collect();
         nearby[self.rng.random_range(0..nearby.len())]
     }
@@ -663,7 +667,6 @@ impl Fetcher {
         self.wanted.is_empty()
     }
 
-    /// Checks that every piece in flight is still wanted and has a retry deadline.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_sound = |(id, request): (&PieceId, &PieceRequest)| {
             self.wanted.contains_key(&id.identity) && self.retries.get(&request.due) == Some(id)
@@ -701,6 +704,7 @@ impl Fetcher {
         }
 
         let request = PieceRequest {
+            // `start_attempt` sets the real deadline.
             due: Deadline { at: now, ticket: 0 },
             len: HEAD_LEN + len,
             attempts: Vec::new(),
@@ -729,7 +733,7 @@ impl Wanted {
         timeout_factor(self.len.unwrap_or(0))
     }
 
-    /// Bodies without a log entry go last.
+    /// Orders bodies by log index, with those that have no entry last.
     fn priority(&self) -> Priority {
         Priority {
             log_position: self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
@@ -738,6 +742,7 @@ impl Wanted {
     }
 }
 
+/// Returns the peer after `last` in round-robin order, or the one at `preferred` to begin with.
 fn next_peer(peers: &[MemberId], preferred: usize, last: Option<MemberId>) -> MemberId {
     let position = match last.and_then(|last| peers.iter().position(|peer| *peer == last)) {
         Some(last) => last + 1,

@@ -1,9 +1,9 @@
 //! Replier selection, with a bounded queue per node.
 //!
 //! An entry stays in its replier's queue until it's reported as applied, so a distant majority or
-//! slow disks fill the queue through no fault of the replier. Each queue's bound is therefore a
-//! [`Window`] that grows while latency stays at its idle level, and shrinks towards [`QUEUE_MIN`]
-//! when entries wait. [`Repliers::limit_work`] shortens the queues further for a slow service.
+//! slow disks also fill the queue. Each queue's bound is therefore a [`Window`] that grows while
+//! latency stays at its idle level, and shrinks towards [`QUEUE_MIN`] when entries wait.
+//! [`Repliers::limit_work`] shortens the queues further for a slow service.
 //!
 //! See docs/internals/protocol/normal-case.md#order-and-replier.
 
@@ -42,16 +42,14 @@ pub enum ReplierChoice {
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
-    /// The replier for an idle group, whose reply would reach the client first.
+    /// Preferred while the group is idle, because its reply would arrive first.
     first: NodeId,
     /// Hard limit on the operations per queue (B in the protocol).
     queue_max: usize,
     /// Limit on the operations per queue, derived from the service's speed.
     work_max: usize,
     queues: Vec<Queue>,
-    /// Number of in-step followers at the last [`Self::measure`].
     in_step: usize,
-    /// Counts choices, as the clock for `Queue::last_chosen`.
     chosen: u64,
     run: Option<Run>,
     rng: SmallRng,
@@ -80,15 +78,12 @@ struct Queue {
     /// Like `operations`, but each entry's writes count only once.
     weight: usize,
     applied: LogIndex,
-    /// The queue is presumed empty until then. See [`Repliers::acknowledged`].
     answered_until: Instant,
     last_chosen: u64,
     window: Window,
-    /// Cached size of `window`.
     bound: usize,
     /// The entry whose latency is being measured, one per round trip.
     sample: Option<Sample>,
-    /// Operations reported as applied since the last sample.
     reported: usize,
     /// Delay from ordering to commit.
     commit_delay: PathDelay,
@@ -144,7 +139,6 @@ impl Queue {
         (is_within_bound && self.operations < operations_max) || mutated!(QueueUnbounded)
     }
 
-    /// Estimates how many operations are still unanswered.
     fn len(&self, now: Instant) -> usize {
         if now < self.answered_until {
             0
@@ -163,8 +157,9 @@ impl Queue {
         let Some(sample) = &mut self.sample else {
             return;
         };
-        let sent = *sample.ordered.get_or_insert(now);
+        let ordered_at = *sample.ordered.get_or_insert(now);
         if self.operations >= self.bound {
+            // Called for its side effect, which tells the window that it's fully used.
             self.window.admits(now, self.operations, 1);
         }
         if sample.index <= commit {
@@ -174,26 +169,29 @@ impl Queue {
             return;
         }
 
-        // An entry may have to wait for an fsync that's already running before its own starts, so
-        // allow for up to twice the base delay.
-        let committed = sample.committed.unwrap_or(now);
-        let to_commit = committed.since(sent);
+        // An entry may have to wait for a running fsync before its own starts, so delays of up to
+        // twice the base delay count as the base delay.
+        let committed_at = sample.committed.unwrap_or(now);
+        let raw_delay = committed_at.since(ordered_at);
         let base = self.commit_delay.base().unwrap_or_default();
-        let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
-        let to_report = now.since(committed);
+        let to_commit = if raw_delay <= base {
+            raw_delay
+        } else {
+            (raw_delay - base).max(base)
+        };
+        let to_report = now.since(committed_at);
 
         let commit_queueing = Queueing::observe(&mut self.commit_delay, now, to_commit);
         let report_queueing = Queueing::observe(&mut self.report_delay, now, to_report);
         self.is_late = to_report > WORK_MAX;
 
         let in_flight = InFlight {
-            sent,
+            sent: ordered_at,
             cost: std::mem::take(&mut self.reported).min(self.bound),
             total: self.bound,
         };
-        commit_queueing
-            .max(report_queueing)
-            .adapt(&mut self.window, now, in_flight);
+        let queueing = commit_queueing.max(report_queueing);
+        queueing.adapt(&mut self.window, now, in_flight);
         self.bound = self.window.size();
         self.sample = None;
     }
@@ -253,9 +251,8 @@ impl Repliers {
     /// and otherwise to the least recently chosen node.
     ///
     /// `writer` is the client's address for a write, or `None` for a read. Under load, up to
-    /// `RUN_MAX` consecutive writes from one client share a replier, so their replies cross both
-    /// kernels as one buffer. That costs nothing because all nodes execute writes, whereas reads
-    /// run only on the replier and are spread individually.
+    /// `RUN_MAX` consecutive writes from one client share a replier, so that their replies can be
+    /// sent as one buffer. Reads run only on the replier, so they're spread individually.
     pub fn choose(
         &mut self,
         now: Instant,
@@ -264,12 +261,12 @@ impl Repliers {
     ) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let is_available = |queue: &Queue| queue.has_capacity(work_max) && eligible(queue.node);
-        let idle = self
+        let is_idle = self
             .queues
             .iter()
             .all(|queue| queue.len(now) == 0 || !eligible(queue.node));
         let run = self.run.filter(|run| {
-            !idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until
+            !is_idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until
         });
 
         let picked = match self.choice {
@@ -286,7 +283,7 @@ impl Repliers {
                         .iter_mut()
                         .filter(|queue| is_available(queue))
                         .min_by_key(|queue| {
-                            let yields_to_first = idle && queue.node != self.first;
+                            let yields_to_first = is_idle && queue.node != self.first;
                             (queue.len(now), yields_to_first, queue.last_chosen)
                         })?,
                 }
@@ -325,11 +322,11 @@ impl Repliers {
     /// Like [`Self::choose`], but round-robin, for clients that see network congestion.
     ///
     /// Queue lengths mislead under congestion: an entry leaves its queue while the reply may still
-    /// be stuck on the link, and the leader's queue looks shortest because followers' reports lag.
-    /// By queue length, the leader of five nodes would send a third of the replies.
+    /// be stuck on the link, and followers' reports lag, so the leader of five nodes would send a
+    /// third of the replies.
     ///
-    /// A node that reports late gets one request at a time while others have capacity. Otherwise a
-    /// third of all replies could sit in a 130 ms standing queue on one follower's link.
+    /// A node that reports late gets one request at a time while others have capacity, so that
+    /// replies don't pile up on its link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let picked = self
@@ -360,6 +357,7 @@ impl Repliers {
             return;
         }
 
+        // Each read weighs one, and all writes together weigh one.
         let weight = operations.min(reads + 1);
         queue.owed.push_back(Owed {
             index,
@@ -380,8 +378,9 @@ impl Repliers {
     /// Adapts the queue bounds to the measured latency. Called after each batch, with the number of
     /// in-step followers.
     pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
-        // Different followers now form the majority, and they may be farther away.
-        if std::mem::replace(&mut self.in_step, in_step) != in_step {
+        // If the number changed, a different majority commits now, and it may be farther away.
+        if self.in_step != in_step {
+            self.in_step = in_step;
             for queue in &mut self.queues {
                 queue.commit_delay = PathDelay::default();
                 queue.report_delay = PathDelay::default();
@@ -400,11 +399,11 @@ impl Repliers {
     /// of 32 entries at 10 ms each, every reply and keep-alive would take a second.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
-        let commit = self
+        let commit_delay = self
             .queues
             .iter()
             .find_map(|queue| queue.commit_delay.base());
-        self.work_max = capacity(WORK_MAX + commit.unwrap_or_default());
+        self.work_max = capacity(WORK_MAX + commit_delay.unwrap_or_default());
     }
 
     /// Removes the entries at and after `index`, whose proposal was dropped.
@@ -420,18 +419,19 @@ impl Repliers {
         }
     }
 
-    /// Records that `node` has acknowledged up to `matched`. Only matters for [`Self::first`].
+    /// Records that `node` has acknowledged up to `matched`. Ignored unless it's the [idle
+    /// replier](Self::first).
     ///
-    /// Some followers commit and execute an entry right after acknowledging it, but we only hear so
-    /// in their next acknowledgement, expected by `due`. If the node owes just one entry, without
+    /// Some followers execute an entry right after acknowledging it, but we only learn that from
+    /// their next acknowledgement, expected by `due`. If the node owes just one entry, without
     /// reads, we presume it answered until then. Otherwise it would look busy, and a single
     /// client's next write would always go elsewhere.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
-        let is_first = node == self.first;
+        let is_idle_replier = node == self.first;
         let Some(queue) = self.queue(node) else {
             return;
         };
-        if !is_first || queue.owed.len() != 1 {
+        if !is_idle_replier || queue.owed.len() != 1 {
             return;
         }
 
@@ -455,6 +455,7 @@ impl Repliers {
             queue.remove(owed);
             queue.reported += usize::from(owed.operations);
         }
+        // We don't know the commit index here, so pass 0.
         queue.measure(now, 0);
     }
 
@@ -469,11 +470,9 @@ impl Repliers {
     /// Whether a node other than `me` owes a reply for an entry in `notified + 1..=commit`.
     pub fn others_owe(&self, me: NodeId, notified: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
-            let first = queue.owed.partition_point(|owed| owed.index <= notified);
-            queue
-                .owed
-                .get(first)
-                .is_some_and(|owed| owed.index <= commit)
+            let position = queue.owed.partition_point(|owed| owed.index <= notified);
+            let next = queue.owed.get(position);
+            next.is_some_and(|owed| owed.index <= commit)
         };
         self.queues
             .iter()

@@ -52,9 +52,7 @@ pub struct SessionlessDedup {
     /// Maps each write to its position among its host's requests.
     known: DigestMap<u64>,
     oldest_first: VecDeque<OrderedWrite>,
-    /// Hosts with at least one remembered write.
     hosts: BTreeMap<IpAddr, Host>,
-    /// Reads whose entry arrived before the client's datagram, with the entry's arrival time.
     overtaken: DigestMap<Instant>,
     overtaken_oldest_first: VecDeque<OvertakenRead>,
 }
@@ -121,18 +119,21 @@ impl SessionlessDedup {
     /// Whether the request duplicates a recently ordered write.
     pub fn is_duplicate(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.evict(now);
-        !mutated!(PlainCopyOrdered)
-            && self.known.get(identity).is_some_and(|number| {
-                guard!(
-                    "sessionless-copy-already-ordered",
-                    self.is_recent(client, *number)
-                )
-            })
+        if mutated!(PlainCopyOrdered) {
+            return false;
+        }
+
+        let Some(&number) = self.known.get(identity) else {
+            return false;
+        };
+        let is_recent = self.is_recent(client, number);
+        guard!("sessionless-copy-already-ordered", is_recent)
     }
 
-    /// Records a read whose entry arrived before the client's datagram. The follower would
-    /// otherwise treat the late datagram as new and have the leader order it again.
+    /// Records a read whose entry arrived before the client's datagram, so that a follower doesn't
+    /// treat the late datagram as new and have it ordered again.
     pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
+        // Evict the oldest read, but keep its map entry if it was recorded again since.
         if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
             && let Some(oldest) = self.overtaken_oldest_first.pop_front()
             && self.overtaken.get(&oldest.identity) == Some(&oldest.at)
@@ -149,7 +150,7 @@ impl SessionlessDedup {
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
         self.overtaken
             .remove(identity)
-            .is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
+            .is_some_and(|recorded_at| now.since(recorded_at) < OVERTAKEN_FOR)
     }
 
     /// Forgets a request whose entry was overwritten, so that it can be ordered again.
@@ -192,6 +193,7 @@ impl SessionlessDedup {
             .is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
+    /// Forgets the oldest writes until the count and age limits are met.
     fn evict(&mut self, now: Instant) {
         while let Some(&write) = self.oldest_first.front() {
             let is_within_limits = self.oldest_first.len() <= self.limits.count_max

@@ -10,7 +10,7 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
 use crate::log::entry::RequestHead;
 
-/// How often a follower sends a body to one leader before it stops reporting the request. The
+/// How many times a follower sends a body to one leader before it stops reporting the request. The
 /// second copy covers a lost datagram without waiting for the client's timeout.
 const SENT_MAX: u8 = 2;
 
@@ -130,9 +130,7 @@ impl UnorderedSet {
 
     /// Inserts a request that isn't in the set yet, and returns its [`Waiting::serial`].
     ///
-    /// # Errors
-    ///
-    /// [`Full`] if this would exceed a limit, or the client key's share of one.
+    /// Fails if this would exceed a limit, or the client key's share of one.
     pub fn insert(
         &mut self,
         now: Instant,
@@ -158,17 +156,14 @@ impl UnorderedSet {
         Ok(self.stays)
     }
 
-    /// Reinserts, at the front, a request whose entry was overwritten. `at` is its original arrival
-    /// time.
-    ///
-    /// Bypasses the limits, since the leader's limit on unapplied entries already bounds such
-    /// requests.
-    pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
+    /// Reinserts a request at the front after its entry was overwritten. Bypasses the limits, since
+    /// the leader's window already bounds such requests.
+    pub fn put_back(&mut self, arrived_at: Instant, head: RequestHead, body: Bytes) {
         if self.contains(&head.identity) {
             return;
         }
 
-        let waiting = self.admit(at, Arrival::at(at), &head, body);
+        let waiting = self.admit(arrived_at, Arrival::at(arrived_at), &head, body);
         let handle = self.waiting.push_front(waiting);
         self.by_identity.insert(head.identity, handle);
     }
@@ -188,7 +183,6 @@ impl UnorderedSet {
         self.by_identity.insert(head.identity, handle);
     }
 
-    /// Charges a request against the limits and builds its record.
     #[inline(always)]
     fn admit(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
         self.stays += 1;
@@ -290,10 +284,10 @@ impl UnorderedSet {
             return self.take(identity);
         }
 
-        let before = waiting.clone();
+        let previous = waiting.clone();
         waiting.is_ordered = true;
         waiting.is_referenced = true;
-        Some(before)
+        Some(previous)
     }
 
     /// Calls [`Self::expire_older`] with the configured age limit.

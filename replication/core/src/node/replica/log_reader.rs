@@ -1,8 +1,7 @@
-//! Reads old entries back from the WAL, to replay them after a restart or for lagging followers.
+//! Reads old entries back from the WAL, for replay after a restart or for lagging followers.
 //!
-//! A cache miss in [`Log::read`] queues a read request, and the caller retries in a later batch.
-//! This module serves those requests one at a time. See
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! A cache miss in [`Log::read`] queues a request, and the caller retries later. The requests are
+//! served one at a time. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,6 @@ use crate::node::requests::execution::Execution;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, StoredRecord};
 
-/// Minimum idle time before the read cache is freed.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -27,7 +25,6 @@ pub(crate) struct LogReader {
     config: Arc<NodeConfig>,
     is_reading: bool,
     next_idle_check: Instant,
-    /// The read cache's use count at the last idle check.
     cache_uses: u64,
 }
 
@@ -43,8 +40,8 @@ impl LogReader {
 
     /// Starts the next requested read, unless one is in flight.
     ///
-    /// Returns `true` if the request queue was full of stale requests. Newer ones may have been
-    /// dropped, so the caller must immediately look up the entries it needs again.
+    /// Returns `true` if the queue was full but held only obsolete requests. It may have rejected
+    /// newer ones, so the caller must immediately repeat its lookups.
     #[inline]
     pub(crate) fn start_pending_read(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
         if !self.config.durable || self.is_reading {
@@ -71,7 +68,7 @@ impl LogReader {
         &mut self,
         now: Instant,
         first: LogIndex,
-        read: Result<Vec<StoredRecord>, StorageError>,
+        result: Result<Vec<StoredRecord>, StorageError>,
         replica: &mut Replica,
         execution: &Execution,
         out: &mut Outbox,
@@ -82,7 +79,8 @@ impl LogReader {
             return Ok(());
         }
 
-        let Err(error) = read.and_then(|records| log.put_in_read_cache(now, first, records)) else {
+        let Err(error) = result.and_then(|records| log.put_in_read_cache(now, first, records))
+        else {
             return Ok(());
         };
 
@@ -90,12 +88,12 @@ impl LogReader {
             out.stop(error.into());
             return Ok(());
         }
+
         let last_in_wal = log.first() - 1;
         replica.forget_wal_up_to(execution.needs_after().min(last_in_wal));
         Err(error)
     }
 
-    /// Frees the read cache if it has been idle for a while.
     pub(crate) fn tick(&mut self, now: Instant, replica: &mut Replica) {
         if now < self.next_idle_check {
             return;
@@ -107,7 +105,6 @@ impl LogReader {
             .drop_read_cache_if_idle(&mut self.cache_uses);
     }
 
-    /// Reports the read cache's usage, in runs of consecutive entries.
     pub(crate) fn queue(log: &Log) -> Queue {
         Queue::new(
             "runs of entries read from the WAL",

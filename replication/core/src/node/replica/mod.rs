@@ -1,4 +1,4 @@
-//! Raft, its log, and their persistence.
+//! Wraps Raft and keeps its log in sync with the request bodies and the WAL.
 //!
 //! Other components may read Raft's state and advance its commit index. Any other change is a
 //! *step* ([`Replica::step`], [`Replica::propose`]), which the node must finish before the next:
@@ -40,15 +40,13 @@ pub(super) struct Replica {
     persistence: Persistence,
     last_role: (Term, Role),
     has_new_membership: bool,
-    /// Whether entries were replaced, or a settings or membership entry was appended, since the
-    /// last `take_membership_change`.
+    /// Set when entries are replaced, or a settings or membership entry is appended.
     has_rare_entries: bool,
 }
 
 /// A Raft message that the leader or follower must build and send itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Duty {
-    /// Ask a follower whether its log matches at `prev`.
     Probe {
         to: MemberId,
         prev: LogIndex,
@@ -64,8 +62,6 @@ pub(super) enum Duty {
 }
 
 impl Replica {
-    /// Creates a follower from stored state. `last_batch` is the number of the last batch in the
-    /// WAL.
     pub(super) fn new(
         config: &Arc<NodeConfig>,
         log: Log,
@@ -101,7 +97,7 @@ impl Replica {
         &self.raft
     }
 
-    /// Runs a Raft step, which the caller must then [finish](self).
+    /// Runs a Raft step, which the caller must then finish as the [module docs](self) describe.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
         step(&mut self.raft);
     }
@@ -141,6 +137,7 @@ impl Replica {
         self.raft.take_messages()
     }
 
+    /// Appends Raft's new entries to the log with their bodies, replacing any that conflict.
     fn store_entries(
         &mut self,
         now: Instant,
@@ -160,12 +157,12 @@ impl Replica {
             "only a conflicting entry is replaced"
         );
 
-        let replaces = first <= self.raft.log().last();
-        let contains = |kind| entries.iter().any(|item| item.entry.kind == kind);
-        let may_change_members = replaces || contains(EntryKind::Membership);
-        self.has_rare_entries |= may_change_members || contains(EntryKind::Settings);
+        let has_conflict = first <= self.raft.log().last();
+        let contains_kind = |kind| entries.iter().any(|item| item.entry.kind == kind);
+        let may_change_members = has_conflict || contains_kind(EntryKind::Membership);
+        self.has_rare_entries |= may_change_members || contains_kind(EntryKind::Settings);
 
-        if replaces && !mutated!(TruncationSkipped) {
+        if has_conflict && !mutated!(TruncationSkipped) {
             execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
@@ -201,7 +198,6 @@ impl Replica {
             || (self.raft.term(), self.raft.role()) != self.last_role
     }
 
-    /// Recycles the drained vector from [`Self::store`] to save an allocation.
     pub(super) fn reuse(&mut self, messages: Vec<RaftMessage>) {
         self.raft.reuse(messages);
     }
@@ -301,9 +297,9 @@ impl Replica {
 
     /// Replaces the log with the empty `log` that follows a received snapshot, as a Raft step.
     ///
-    /// `known_in` is a term in which the snapshot's last entry was known to be committed. Returns
-    /// the old log's uncommitted records in reverse order.
-    pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
+    /// `committed_in` is a term in which the snapshot's last entry was known to be committed.
+    /// Returns the old log's uncommitted records in reverse order.
+    pub(super) fn restore(&mut self, log: Log, committed_in: Term) -> Vec<LogRecord> {
         let commit = self.raft.commit();
         let base = log.last();
         assert!(
@@ -313,7 +309,7 @@ impl Replica {
 
         let replaced = self.raft.log_mut().truncate(commit + 1);
         self.raft
-            .restore(log.with_wal(self.config.durable), known_in);
+            .restore(log.with_wal(self.config.durable), committed_in);
         self.persistence.log_replaced();
         self.has_new_membership = true;
         replaced
@@ -327,7 +323,6 @@ impl Replica {
     }
 }
 
-/// Changes to Raft that produce no entries or messages.
 impl Replica {
     /// Commits up to `commit` on a notice from the current term, but no further than the log is
     /// known to match the leader's.
@@ -352,37 +347,35 @@ impl Replica {
         self.raft.confirm(follower, matched);
     }
 
-    /// Forgets a leader that may have failed, which frees us to vote for other candidates.
+    /// Forgets a leader that may have failed, so that we can vote for other candidates.
     pub(super) fn doubt_leader(&mut self) {
         self.raft.forget_leader();
     }
 
-    /// Makes the leader pass its next quorum check.
     pub(super) fn exempt_followers(&mut self) {
         self.raft.mark_followers_active();
     }
 
-    /// See [`Consensus::reset_election_timer`].
     pub(super) fn exempt_leader(&mut self) {
         self.raft.reset_election_timer();
     }
 
     /// Evicts entries up to `applied` from memory, as far as the retention limits require.
     ///
-    /// Entries after `held` are needed by a follower that is receiving a snapshot, so higher limits
-    /// apply to them unless they can be read back from disk.
-    pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
+    /// A follower that is receiving a snapshot will need the entries after `held_after`, so higher
+    /// limits apply to them unless they can be read back from disk.
+    pub(super) fn compact(&mut self, applied: LogIndex, held_after: Option<LogIndex>) {
         let limits = &self.config.limits;
         let log = self.raft.log_mut();
-        let held = if self.config.durable { None } else { held };
+        let held_after = held_after.filter(|_| !self.config.durable);
         if !log.may_compact(applied) {
             return;
         }
 
-        let unheld = held.map_or(applied, |held| held.min(applied));
-        log.compact(unheld, &limits.retention);
+        let last_unheld = held_after.map_or(applied, |index| index.min(applied));
+        log.compact(last_unheld, &limits.retention);
 
-        if held.is_some() {
+        if held_after.is_some() {
             let snapshots = &limits.snapshots;
             let retention = Retention {
                 entries_max: snapshots.hold_entries_max.max(limits.retention.entries_max),
@@ -439,12 +432,10 @@ impl Replica {
         self.persistence.persisted()
     }
 
-    /// Returns the number of the batch that will contain the changes made so far.
     pub(super) fn next_batch(&self) -> u64 {
         self.persistence.next_batch()
     }
 
-    /// See [`Persist::starts_afresh`](crate::storage::Persist::starts_afresh).
     pub(super) fn start_wal_segment(&mut self) {
         self.persistence.start_afresh();
     }
@@ -453,7 +444,6 @@ impl Replica {
         self.raft.forget_wal_up_to(index);
     }
 
-    /// Returns the log, for managing its cache of WAL reads.
     pub(super) fn log_mut(&mut self) -> &mut Log {
         self.raft.log_mut()
     }
@@ -465,9 +455,9 @@ impl Replica {
         number: u64,
         out: &mut Outbox,
     ) -> Option<(LogIndex, Term)> {
-        let reached = self.persistence.persisted_up_to(number);
+        let last_persisted = self.persistence.persisted_up_to(number);
         out.set_stored(self.persistence.promised());
-        let (index, term) = reached?;
+        let (index, term) = last_persisted?;
         let term = term.or_else(|| self.raft.log().term_at(index))?;
         Some((index, term))
     }
@@ -476,7 +466,6 @@ impl Replica {
         self.persistence.release_promises(may_promise, out);
     }
 
-    /// Sends `message` once [`Self::is_term_safe`] holds.
     pub(super) fn promise(&mut self, to: NodeId, message: Message, out: &mut Outbox) {
         self.persistence.promise(to, self.raft.term(), message, out);
     }
@@ -500,20 +489,20 @@ impl Replica {
         self.persistence.record_boot_id(member, boot_id);
     }
 
-    pub(super) fn store_start(&mut self, of: PeerStorage) {
-        self.persistence.record_peer_start(of);
+    pub(super) fn store_start(&mut self, peer: PeerStorage) {
+        self.persistence.record_peer_start(peer);
     }
 
-    pub(super) fn store_peer_updates(&mut self, news: &[PeerStorage]) {
-        self.persistence.queue_peer_updates(news);
+    pub(super) fn store_peer_updates(&mut self, updates: &[PeerStorage]) {
+        self.persistence.queue_peer_updates(updates);
     }
 
     /// Queues a state hash that a quorum has confirmed for the next batch.
     ///
-    /// After a restart we treat the hashed entry as committed, so `news` of what each member has
-    /// stored is written with it, to detect a member that has since lost that entry.
-    pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), news: &[PeerStorage]) {
-        self.persistence.queue_hash(hash, news);
+    /// After a restart we treat the hashed entry as committed. `updates` records how much each
+    /// member has stored, so that we can detect one that has since lost the entry.
+    pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), updates: &[PeerStorage]) {
+        self.persistence.queue_hash(hash, updates);
     }
 
     pub(super) fn flush_hashes(&mut self) {

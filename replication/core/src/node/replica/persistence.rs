@@ -5,7 +5,7 @@
 //!
 //! - Vote requests and replies wait for the term and vote.
 //! - Acknowledgements wait for the term and the entries.
-//! - Execution and the leader's own match wait for the entries, via Raft's persisted index.
+//! - Execution, and the leader counting itself towards a quorum, wait for the entries.
 //! - A PeerHello waits for this process's start record, and a PeerHelloAck for the peer's.
 //!
 //! Heartbeat replies and rejections needn't wait. They promise nothing that a restart could break,
@@ -25,55 +25,42 @@ use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
-/// Limits the messages waiting for the term and vote. The excess is dropped, as elections retry.
+/// Excess messages are dropped, which is safe because elections are retried.
 const PROMISES_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Persistence {
     durable: bool,
-    /// Number of the last batch handed to the driver.
     number: u64,
-    /// Lowest log index added or replaced since the last batch.
     changed: Option<LogIndex>,
-    /// Boot ids of newly contacted members, for the next batch.
     boot_ids: Vec<(MemberId, u64)>,
     /// This node's start history, until the first batch persists it.
     starts: Starts,
     /// The batch, possibly the next one, that records the latest process start of any member.
     start_in: u64,
     hard_state: HardState,
-    /// The batch, possibly the next one, that contains `hard_state`.
     hard_state_in: u64,
     persisted: u64,
     promised: u64,
-    /// In-flight batches that other nodes will rely on, such as those with a vote or entries.
     promising: VecDeque<u64>,
-    /// Updates on how much each peer has stored, for the next batch.
     peers: Vec<PeerStorage>,
-    /// State hashes confirmed by a quorum, for the next batch.
     hashes: ConfirmedHashes,
     /// Whether `peers` and `hashes` have waited too long to piggyback on another write.
     is_overdue: bool,
-    /// See [`Persist::starts_afresh`].
     starts_afresh: bool,
-    /// Lost records for the next batch to rewrite.
     repaired: Option<RepairedRecords>,
-    /// In-flight batches that contain records.
     in_flight: VecDeque<Written>,
     promises: VecDeque<Promise>,
 }
 
-/// The range of log records in batch `number`.
 #[derive(Clone, Copy, Debug)]
 struct Written {
     number: u64,
     first: LogIndex,
     last: LogIndex,
-    /// Term of the last record.
     term: Term,
 }
 
-/// A message held back until batch `after` is persisted.
 #[derive(Debug)]
 struct Promise {
     after: u64,
@@ -89,18 +76,22 @@ struct RepairedRecords {
 }
 
 impl Persistence {
-    /// Resumes after batch `number`, with only `starts` left to persist.
-    pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
+    pub(super) fn new(
+        durable: bool,
+        hard_state: HardState,
+        last_batch: u64,
+        starts: Starts,
+    ) -> Self {
         Self {
             durable,
-            number,
+            number: last_batch,
             changed: None,
             boot_ids: Vec::new(),
             starts,
-            start_in: number + u64::from(durable),
+            start_in: last_batch + u64::from(durable),
             hard_state,
             hard_state_in: 0,
-            persisted: number,
+            persisted: last_batch,
             promised: 0,
             promising: VecDeque::new(),
             peers: Vec::new(),
@@ -134,24 +125,23 @@ impl Persistence {
     }
 
     /// Records that a peer's process has started, which forces a write.
-    pub(super) fn record_peer_start(&mut self, of: PeerStorage) {
+    pub(super) fn record_peer_start(&mut self, peer: PeerStorage) {
         if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
-            PeerStorage::update(&mut self.peers, &[of]);
+            PeerStorage::update(&mut self.peers, &[peer]);
             self.start_in = self.number + 1;
         }
     }
 
-    /// Whether every known process start, ours or a peer's, is persisted.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.start_in <= self.persisted
     }
 
     /// Queues updates on what peers have stored. They piggyback on the next batch, unless earlier
     /// updates or hashes are still waiting, which forces a write.
-    pub(super) fn queue_peer_updates(&mut self, news: &[PeerStorage]) {
+    pub(super) fn queue_peer_updates(&mut self, updates: &[PeerStorage]) {
         if self.durable {
             self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
-            PeerStorage::update(&mut self.peers, news);
+            PeerStorage::update(&mut self.peers, updates);
         }
     }
 
@@ -159,15 +149,14 @@ impl Persistence {
     pub(super) fn queue_hash(
         &mut self,
         (hash, outcome): (StateHash, Outcome),
-        news: &[PeerStorage],
+        updates: &[PeerStorage],
     ) {
         if self.durable {
-            PeerStorage::update(&mut self.peers, news);
+            PeerStorage::update(&mut self.peers, updates);
             self.hashes.push(hash, outcome);
         }
     }
 
-    /// Forces a write of any pending hashes, for shutdown.
     pub(super) fn hurry_hashes(&mut self) {
         self.is_overdue |= !self.hashes.is_empty();
     }
@@ -194,32 +183,34 @@ impl Persistence {
         self.number + 1
     }
 
-    /// Returns the last persisted batch that other nodes rely on to survive a restart, or 0 until
-    /// this process's start is persisted.
+    /// Returns the last persisted batch that other nodes rely on, or 0 until this process's start
+    /// is persisted.
     ///
-    /// Members persist each other's batch numbers. Batches that contain nothing else don't count,
-    /// or they would trigger each other endlessly.
+    /// Members persist each other's batch numbers. A batch that contains only such numbers doesn't
+    /// count, or members would trigger each other's writes endlessly.
     pub(super) fn promised(&self) -> u64 {
         self.promised
     }
 
+    /// Queues a new term or vote for the next batch. Panics if the term decreases or a vote
+    /// changes.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         if self.hard_state == hard_state {
             return;
         }
 
         let HardState { term, vote } = self.hard_state;
-        let is_later = hard_state.term > term || hard_state.term == term && vote.is_none();
+        let is_first_vote = hard_state.term == term && vote.is_none();
         assert!(
-            is_later,
+            hard_state.term > term || is_first_vote,
             "a node keeps its term and its vote: {hard_state:?} follows {:?}",
             self.hard_state
         );
+
         self.hard_state = hard_state;
         self.hard_state_in = self.number + 1;
     }
 
-    /// Forgets all pending records, because a snapshot has replaced the log.
     pub(super) fn log_replaced(&mut self) {
         self.changed = None;
         guard!("persisted-of-replaced-log", !self.in_flight.is_empty());
@@ -228,7 +219,8 @@ impl Persistence {
     }
 
     /// Delays acknowledgements, as a term change does, until the next batch records the log's new
-    /// base. Otherwise a node restarting with a damaged snapshot wouldn't notice that it's missing.
+    /// base. Without that record, a node that restarts with a damaged snapshot wouldn't notice the
+    /// loss.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
@@ -239,7 +231,6 @@ impl Persistence {
         self.hard_state_in <= self.persisted
     }
 
-    /// Sends a message that relies on our term or vote, once those are persisted.
     pub(super) fn promise(&mut self, to: NodeId, term: Term, message: Message, out: &mut Outbox) {
         if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);
@@ -256,7 +247,8 @@ impl Persistence {
         }
     }
 
-    /// Sends the held messages whose batch is now persisted, or drops them unless `may_promise`.
+    /// Sends the held messages whose batch is now persisted, or drops them if `may_promise` is
+    /// false.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         while let Some(next) = self.promises.front()
             && next.after <= self.persisted
@@ -269,6 +261,7 @@ impl Persistence {
         }
     }
 
+    /// Hands the pending changes to the driver as one batch, unless none of them requires a write.
     pub(super) fn persist(
         &mut self,
         raft: &Consensus,
@@ -277,18 +270,17 @@ impl Persistence {
         out: &mut Outbox,
     ) {
         let number = self.number + 1;
-        let hard_state = if self.hard_state_in == number {
-            let mut hard_state = self.hard_state;
-            if hard_state.vote.is_some() && mutated!(VoteNotPersisted) {
-                hard_state.vote = None;
-            }
-            Some(hard_state)
-        } else {
-            None
-        };
+        let mut hard_state = (self.hard_state_in == number).then_some(self.hard_state);
+        if let Some(state) = &mut hard_state
+            && state.vote.is_some()
+            && mutated!(VoteNotPersisted)
+        {
+            state.vote = None;
+        }
         let changed = self.changed.take();
         let boot_ids = std::mem::take(&mut self.boot_ids);
 
+        // A promise is a change that other nodes will rely on.
         let is_promise = hard_state.is_some()
             || changed.is_some()
             || !boot_ids.is_empty()
@@ -383,24 +375,24 @@ impl Persistence {
             self.promised = batch;
         }
 
-        let mut reached = None;
+        let mut last_written = None;
         while let Some(&written) = self.in_flight.front()
             && written.number <= number
         {
             self.in_flight.pop_front();
-            reached = Some(written);
+            last_written = Some(written);
         }
-        let Written { last, term, .. } = reached?;
+        let Written { last, term, .. } = last_written?;
 
         // A later batch may replace some of these records, and they vanish from the disk before
         // their replacements are persisted.
-        let replaced = self
+        let first_rewritten = self
             .in_flight
             .iter()
             .map(|written| written.first)
             .chain(self.changed)
             .min();
-        match replaced {
+        match first_rewritten {
             Some(first) if guard!("persisted-but-replaced", first <= last) => {
                 Some((first - 1, None))
             }
@@ -422,7 +414,7 @@ impl Persistence {
 
         let in_flight = || self.in_flight.iter().map(|written| written.number);
         invariant!(
-            in_flight().is_sorted() && in_flight().all(|at| at > persisted),
+            in_flight().is_sorted() && in_flight().all(|batch| batch > persisted),
             "a persisted batch counts as in flight"
         );
         invariant!(

@@ -1,7 +1,7 @@
 //! Tracks the WAL's growth and decides how far to compact it.
 //!
-//! Checkpoints are frequent, and a follower that misses compacted entries must fetch all tables, so
-//! the WAL retains entries for a while after a checkpoint covers them. See
+//! A follower that needs compacted entries must fetch all tables instead. Checkpoints are frequent,
+//! so the WAL retains entries for a while after one covers them. See
 //! docs/internals/protocol/snapshots.md#tables.
 
 use std::collections::VecDeque;
@@ -15,10 +15,8 @@ use crate::storage::{Terms, Wal};
 
 /// How much WAL is retained for followers, as a multiple of the growth that triggers a checkpoint.
 const RETAINED: u64 = 8;
-/// When there are this many compaction points, every other one is dropped.
 const POINTS_MAX: usize = 1024;
 
-/// The size of a range of log entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Growth {
     bytes: u64,
@@ -26,10 +24,9 @@ pub(crate) struct Growth {
 }
 
 impl Growth {
-    /// Whether the bytes or the entries reach `times` their threshold.
-    pub(crate) fn reaches(self, limits: &SnapshotLimits, times: u64) -> bool {
-        self.bytes >= (limits.after_bytes as u64).saturating_mul(times)
-            || self.entries >= limits.after_entries.saturating_mul(times)
+    pub(crate) fn reaches(self, limits: &SnapshotLimits, factor: u64) -> bool {
+        self.bytes >= (limits.after_bytes as u64).saturating_mul(factor)
+            || self.entries >= limits.after_entries.saturating_mul(factor)
     }
 
     fn add(&mut self, other: Self) {
@@ -53,13 +50,11 @@ pub(crate) struct WalTracker {
     unsaved: Growth,
     /// Sorted by index.
     points: VecDeque<Point>,
-    /// Entries up to this index are no longer retained for followers.
     released: LogIndex,
     /// Storage has been told to drop entries up to this index.
     compacted: LogIndex,
     /// End of a damaged range, which a saved state must replace.
     damaged_up_to: LogIndex,
-    /// Whether a checkpoint was saved since the last batch.
     has_new_checkpoint: bool,
 }
 
@@ -78,18 +73,18 @@ impl WalTracker {
         wal
     }
 
-    /// Adds compaction points among the entries retained before a restart, so that they keep aging.
-    /// Otherwise the WAL would grow with every restart.
+    /// Spreads compaction points evenly over the entries retained before a restart, so that they
+    /// are released gradually. Otherwise the WAL would grow with every restart.
     pub(crate) fn measure_retained(&mut self, terms: &Terms, wal: &dyn Wal) {
-        let saved = match self.points.front() {
+        let saved_index = match self.points.front() {
             Some(point) if point.index > self.released => point.index,
             _ => return,
         };
 
-        let unsaved_bytes = wal.size_after(saved);
+        let unsaved_bytes = wal.size_after(saved_index);
         for step in 1..RETAINED {
-            let entries = (saved - self.compacted) * step / RETAINED;
-            let index = saved - entries;
+            let entries = (saved_index - self.compacted) * step / RETAINED;
+            let index = saved_index - entries;
             let bytes = wal.size_after(index).saturating_sub(unsaved_bytes);
             if let Some(term) = terms.term_at(index) {
                 self.points.push_front(Point {
@@ -113,8 +108,8 @@ impl WalTracker {
         self.unsaved
     }
 
-    /// Whether execution must wait for a running save. Overwriting the same rows uses no extra
-    /// memory, so nothing else would keep the WAL from filling the disk.
+    /// Whether so much WAL is unsaved that execution must wait for the running save. Overwriting
+    /// the same rows uses no extra memory, so no other limit would keep the disk from filling.
     pub(crate) fn is_at_limit(&self, limits: &SnapshotLimits) -> bool {
         self.unsaved.bytes >= limits.unsaved_wal_max
     }
@@ -123,17 +118,17 @@ impl WalTracker {
         self.compacted
     }
 
-    /// Counts `covered` as saved, and releases entries that were retained long enough under the
-    /// checkpoint `limits`.
+    /// Records that a finished save includes the growth `covered`, and releases the entries that
+    /// have been retained long enough.
     pub(crate) fn cover(&mut self, covered: Growth, limits: &SnapshotLimits) {
         self.unsaved.bytes = self.unsaved.bytes.saturating_sub(covered.bytes);
         self.unsaved.entries = self.unsaved.entries.saturating_sub(covered.entries);
 
         for point in &mut self.points {
             point.later.add(covered);
-            if point.later.reaches(limits, RETAINED)
-                && point.later.bytes >= limits.wal_retained_min as u64
-            {
+            let has_expired = point.later.reaches(limits, RETAINED)
+                && point.later.bytes >= limits.wal_retained_min as u64;
+            if has_expired {
                 self.released = self.released.max(point.index);
             }
         }
@@ -144,6 +139,7 @@ impl WalTracker {
         if info.index <= self.compacted {
             return;
         }
+
         if self.points.len() >= POINTS_MAX {
             self.points = self.points.iter().copied().skip(1).step_by(2).collect();
         }
@@ -157,6 +153,7 @@ impl WalTracker {
             .points
             .partition_point(|point| point.index < info.index);
         self.points.insert(position, point);
+
         if !info.is_checkpoint() || self.is_damaged() {
             self.released = self.released.max(info.index);
         }
@@ -170,13 +167,11 @@ impl WalTracker {
         std::mem::take(&mut self.has_new_checkpoint)
     }
 
-    /// Stops retaining the entries that are covered so far.
     pub(crate) fn release(&mut self) {
         let last_covered = self.points.back().map_or(0, |point| point.index);
         self.released = self.released.max(last_covered);
     }
 
-    /// Whether [`Self::compact`] may find anything.
     #[inline]
     pub(crate) fn has_released(&self) -> bool {
         self.released > self.compacted
@@ -184,9 +179,8 @@ impl WalTracker {
 
     /// Advances compaction no further than `limit`, and returns the last entry to drop.
     pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
-        let count = self
-            .points
-            .partition_point(|point| point.index <= limit.min(self.released));
+        let limit = limit.min(self.released);
+        let count = self.points.partition_point(|point| point.index <= limit);
         let point = self.points.drain(..count).next_back()?;
         self.compacted = point.index;
         Some((point.index, point.term))

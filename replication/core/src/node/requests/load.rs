@@ -3,11 +3,10 @@
 //! The waits steer direct reads and the choice of repliers. Overload and stalls are only reported
 //! to operators, since clients react to the marks on individual requests.
 //!
-//! A 250 ms period counts as congested if the leader executed entries and either marked or rejected
-//! requests, or clients reported holding operations back. Reports of a full link alone count half.
-//! The group is overloaded once three of the last eight periods count, which rules out a single
-//! burst or pause. It stays so at half that, because clients drain the queues now and then. Slow
-//! disks can stall for seconds, so stalled periods aren't among the eight.
+//! Each period gets a congestion score. Overload begins at three full scores in the last eight
+//! periods, which rules out a single burst. It ends only below half of that, because clients drain
+//! the queues now and then. Stalled periods don't count towards the eight, since slow disks can
+//! stall for seconds.
 //!
 //! See docs/internals/protocol/flow-control.md.
 
@@ -24,7 +23,6 @@ use crate::node::output::Counters;
 use crate::node::output::status::Waits;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// Number of recent periods that are scored, not counting stalled ones.
 const PERIODS_KEPT: u32 = 8;
 /// Score of a period with marked, rejected or held-back requests. A short burst spans at most two
 /// periods.
@@ -32,7 +30,6 @@ const WEIGHT_OF_MARKS: u32 = 2;
 /// Score of a period with reports of a full link. Clients repeat these for a second, so a short
 /// burst scores in at most five periods.
 const WEIGHT_OF_REPORTS: u32 = 1;
-/// Total score at which overload begins. It ends below half of this.
 const WEIGHT_MIN: u32 = 6;
 /// Fewer marks or link reports than this in a period may be chance.
 const REQUESTS_MIN: u64 = 4;
@@ -46,7 +43,6 @@ const REPORTS_PERCENT: u64 = 10;
 const STALL: Duration = Duration::from_millis(125);
 /// Limit on periods kept, including stalled ones. A longer stall is a failure, not overload.
 const PERIODS_MAX: usize = 32;
-/// Number of datagrams over which the socket delay is averaged.
 const MARKS_OVER: u32 = 32;
 
 #[derive(Debug)]
@@ -59,17 +55,13 @@ pub(crate) struct Load {
     service_wait: Duration,
     /// Moving average of the socket delay as a six-bit [`Mark`], scaled by [`MARKS_OVER`].
     marks: u32,
-    /// When `marks` was last sampled.
     read_at: Instant,
     stalled_since: Option<Instant>,
-    /// The waits in the last period.
     waits: Waits,
-    /// Recent periods, oldest first.
     past: VecDeque<Evidence>,
     is_overloaded: bool,
 }
 
-/// A node's execution progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     /// Highest index to execute, committed or not.
@@ -83,14 +75,11 @@ pub(crate) struct Progress {
 #[derive(Debug, Default)]
 struct Period {
     end: Instant,
-    /// The applied index at the start of the period.
     applied: LogIndex,
-    /// The totals at the start of the period.
     counts: Counts,
     socket: Mean,
 }
 
-/// Running totals of requests, by the kind of backpressure they met.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     received: u64,
@@ -112,7 +101,6 @@ impl Counts {
         }
     }
 
-    /// Scores the period that started with the totals `start`.
     fn weight_since(self, start: Self) -> u32 {
         let received = self.received - start.received;
         let slowed = self.slowed - start.slowed;
@@ -121,8 +109,8 @@ impl Counts {
         let is_frequent =
             |count: u64, min: u64, percent: u64| count >= min && count * 100 >= received * percent;
 
-        // One held request is enough: a long wait in a client isn't chance, and a narrow link
-        // carries few large requests.
+        // A single held request counts, because a long wait in a client is never chance, and a
+        // narrow link carries only a few large requests.
         if is_frequent(slowed, REQUESTS_MIN, SLOWED_PERCENT)
             || is_frequent(held, 1, REPORTS_PERCENT)
         {
@@ -161,14 +149,16 @@ impl Load {
         }
     }
 
-    /// Records a datagram's wait in the socket. If `is_load`, it also counts towards
-    /// [`Self::reported`].
+    /// Records a datagram's wait in the socket. If `is_load`, the wait also affects the [load that
+    /// we report to clients](Self::reported).
     #[inline]
     pub(crate) fn record_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);
         if is_load {
             // The first datagram of a batch only waited for this thread to wake up.
-            let is_queued = std::mem::replace(&mut self.read_at, now) == now;
+            let is_queued = self.read_at == now;
+            self.read_at = now;
+
             let mark = if is_queued {
                 Mark::of(Some(wait))
             } else {
@@ -184,8 +174,8 @@ impl Load {
         Mark::from_bits((self.marks / MARKS_OVER) as u8)
     }
 
-    pub(crate) fn record_applied(&mut self, at: Instant, index: LogIndex) {
-        self.service.leave(at, index);
+    pub(crate) fn record_applied(&mut self, applied_at: Instant, index: LogIndex) {
+        self.service.leave(applied_at, index);
         self.stalled_since = None;
     }
 
@@ -194,13 +184,12 @@ impl Load {
         self.service_wait
     }
 
-    /// Adds our disk and service waits to a heartbeat reply.
     pub(crate) fn report_waits(&self, ack: &mut AppendAck) {
         ack.disk_wait_us = self.waits.disk_us;
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Samples the waits and ends the period when due. Called after each batch of inputs.
+    /// Samples the waits after a batch of inputs, and ends the period when due.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -225,7 +214,6 @@ impl Load {
         }
     }
 
-    /// Returns how long work has been waiting without any progress.
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         self.stalled_since
             .map_or(Duration::ZERO, |since| now.since(since))
@@ -243,16 +231,19 @@ impl Load {
         }
     }
 
-    /// Whether the past periods still count. An idle unreplicated node doesn't end any.
+    /// Whether the recorded periods are still relevant. They go stale on an idle unreplicated node,
+    /// which never ends a period.
     fn is_recent(&self, now: Instant) -> bool {
         now.since(self.period.end) < PERIOD * PERIODS_KEPT
     }
 
+    /// Publishes the waits of the current period, scores it for overload, and starts the next one.
     #[cold]
     fn end_period(&mut self, now: Instant, progress: Progress, counts: Counts) {
         if progress.pending.is_none() || !self.is_recent(now) {
             self.past.clear();
         }
+
         let next = Period {
             end: now + PERIOD,
             applied: progress.applied,
@@ -262,12 +253,13 @@ impl Load {
         let period = std::mem::replace(&mut self.period, next);
         let has_executed = progress.applied != period.applied;
 
-        // The many short waits after a disk stall would hide it in the mean. If the whole process
-        // stalled instead, the socket shows it too.
+        // After a disk stall, report the longest wait, since the many short ones would hide it in
+        // the mean. If the socket waited similarly long, the whole process stalled instead.
         let longest = self.disk.longest(now);
         let mean = self.disk.take(now);
-        let has_stalled = longest >= STALL.max(period.socket.longest * 2);
-        let disk = if has_stalled { longest } else { mean };
+        let has_disk_stalled = longest >= STALL.max(period.socket.longest * 2);
+        let disk = if has_disk_stalled { longest } else { mean };
+
         let service = self.service.take(now);
         self.waits = Waits {
             socket_us: micros(period.socket.get()),
@@ -279,17 +271,18 @@ impl Load {
         }
 
         // A group that executes nothing has failed, however many requests it rejects.
-        let weight = if progress.pending.is_some() && has_executed {
+        let score = if progress.pending.is_some() && has_executed {
             counts.weight_since(period.counts)
         } else {
             0
         };
         self.keep(Evidence {
-            weight,
+            weight: score,
             is_stall: !has_executed && self.stalled_for(now) >= STALL,
         });
     }
 
+    /// Adds a finished period to the history, and updates the overload flag with hysteresis.
     fn keep(&mut self, period: Evidence) {
         self.past.push_back(period);
         while self.past.len() > PERIODS_MAX
@@ -298,13 +291,13 @@ impl Load {
             self.past.pop_front();
         }
 
-        let weight: u32 = self.past.iter().map(|period| period.weight).sum();
-        let needed = if self.is_overloaded {
+        let score: u32 = self.past.iter().map(|period| period.weight).sum();
+        let threshold = if self.is_overloaded {
             WEIGHT_MIN / 2
         } else {
             WEIGHT_MIN
         };
-        self.is_overloaded = weight >= needed;
+        self.is_overloaded = score >= threshold;
     }
 }
 
@@ -326,12 +319,13 @@ struct Sample {
 }
 
 impl Stage {
-    /// Records the highest indexes that have entered and left the stage.
     #[inline]
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
-        // Another leader may have removed the sampled entry.
-        self.leave(now, if entered <= left { LogIndex::MAX } else { left });
-        if entered > left && self.timed.is_none() {
+        // An empty stage ends any sample, since another leader may have removed its entry.
+        let is_empty = entered <= left;
+        self.leave(now, if is_empty { LogIndex::MAX } else { left });
+
+        if !is_empty && self.timed.is_none() {
             self.timed = Some(Sample {
                 index: entered,
                 since: now,

@@ -1,7 +1,6 @@
 //! Queues, dispatches and expires local reads. See docs/internals/protocol/services.md#local-reads.
 //!
-//! The applier executes work in order, so a read can go as soon as the entry at its position has
-//! been dispatched, without waiting for it to be applied.
+//! The applier works in order, so a read can be dispatched right after the entry at its position.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -46,9 +45,7 @@ pub struct LocalRead {
 pub(crate) struct LocalReads {
     config: Arc<NodeConfig>,
     classify: fn(u32, &[u8]) -> Class,
-    /// Reads waiting for their position.
     ahead: BTreeMap<(LogIndex, LocalReadId), LocalRead>,
-    /// Reads waiting for a free slot in the applier.
     ready: VecDeque<LocalRead>,
     executing: Vec<Executing>,
     /// Lower bound on the deadlines of all pending reads.
@@ -64,7 +61,6 @@ struct Executing {
     deadline: Option<Instant>,
 }
 
-/// Whether this build's requests and replies are compatible with an active version.
 #[derive(Clone, Copy, Debug)]
 struct Comparison {
     version: u32,
@@ -84,7 +80,6 @@ impl LocalReads {
         }
     }
 
-    /// Queues `read`, or fails it.
     pub(crate) fn add(
         &mut self,
         read: LocalRead,
@@ -132,7 +127,7 @@ impl LocalReads {
         Ok(())
     }
 
-    /// Applies the same checks as for a client's request.
+    /// Applies the same size, version and read-only checks as for a client's request.
     fn check_request(&mut self, request: &[u8], settings: &Settings) -> Result<(), LocalReadError> {
         let is_replicated = self.config.mode != Mode::Unreplicated;
         let limit = if is_replicated {
@@ -155,12 +150,12 @@ impl LocalReads {
         Ok(())
     }
 
-    /// Whether `active` would accept a client of this build. It won't before a migration that
-    /// changes the requests.
+    /// Whether the `active` version would accept a client of this build. That isn't the case before
+    /// a migration that changes the requests.
     fn is_compatible(&mut self, active: &Descriptor) -> bool {
         let version = active.version();
-        if let Some(known) = self.compared.filter(|known| known.version == version) {
-            return known.is_compatible;
+        if let Some(cached) = self.compared.filter(|cached| cached.version == version) {
+            return cached.is_compatible;
         }
 
         let fit = self.config.service.own().client_hello().fit(active);
@@ -172,7 +167,6 @@ impl LocalReads {
         is_compatible
     }
 
-    /// Whether [`advance`](Self::advance) may have something to do.
     #[inline]
     pub(crate) fn is_active(&self) -> bool {
         self.next_deadline.is_some()
@@ -231,9 +225,10 @@ impl LocalReads {
         }
     }
 
+    /// Fails the reads whose deadline has passed, and recomputes the next deadline.
     fn expire(&mut self, now: Instant, out: &mut Outbox) {
         let mut next_deadline: Option<Instant> = None;
-        let mut survives = |id, deadline: Instant, error| {
+        let mut keep_or_fail = |id, deadline: Instant, error| {
             if deadline <= now {
                 fail(id, error, out);
                 return false;
@@ -244,14 +239,14 @@ impl LocalReads {
 
         self.ahead.retain(|_, read| {
             let error = LocalReadError::PositionNotReached(read.after);
-            survives(read.id, read.deadline, error)
+            keep_or_fail(read.id, read.deadline, error)
         });
         self.ready
-            .retain(|read| survives(read.id, read.deadline, LocalReadError::Timeout));
+            .retain(|read| keep_or_fail(read.id, read.deadline, LocalReadError::Timeout));
         // These reads are still queued in the applier, so they keep their slots.
         for read in &mut self.executing {
             if let Some(deadline) = read.deadline
-                && !survives(read.id, deadline, LocalReadError::Timeout)
+                && !keep_or_fail(read.id, deadline, LocalReadError::Timeout)
             {
                 read.deadline = None;
             }
@@ -259,7 +254,6 @@ impl LocalReads {
         self.next_deadline = next_deadline;
     }
 
-    /// Drops these reads, unless they're already dispatched.
     pub(crate) fn cancel(&mut self, ids: &BTreeSet<LocalReadId>) {
         self.ahead.retain(|_, read| !ids.contains(&read.id));
         self.ready.retain(|read| !ids.contains(&read.id));

@@ -2,9 +2,8 @@
 //!
 //! A read must see every write acknowledged before it, so the node asks the leader for a *read
 //! index* and executes the read after that entry. A follower keeps one query in flight, and reads
-//! that arrive meanwhile share the next one, which amortizes the cost. If a message is lost, the
-//! next query also covers the earlier reads, though by then their clients have usually retried
-//! through the log.
+//! that arrive meanwhile share the next one. Each query also covers the earlier ones, in case a
+//! message was lost.
 //!
 //! Only entries advance log time. If a read turns out to depend on the time, the applier returns it
 //! unanswered, and the next query asks for a new entry.
@@ -39,23 +38,17 @@ const REPEAT_AFTER: Duration = Duration::from_millis(25);
 /// more would make the service appear to hang.
 pub(crate) const WORK_MAX: Duration = Duration::from_millis(100);
 
-/// Direct reads, from arrival until they're executed.
 #[derive(Debug)]
 pub(crate) struct Reads {
     config: Arc<NodeConfig>,
-    /// Reads that no query covers yet.
     fresh: Vec<DirectRead>,
-    /// Whether a read in `fresh` needs a new entry.
     needs_entry: bool,
     asked: VecDeque<Asked>,
-    /// Whether the last query has been unanswered for [`REPEAT_AFTER`].
     is_repeat_due: bool,
     indexed: Vec<Indexed>,
-    /// Reads queued in the applier, in order.
     dispatched: VecDeque<Dispatched>,
     /// Reads in all stages, by client key.
     counts: Shares,
-    /// Their request bytes, by client key.
     bytes: Shares,
     last_query: u64,
     last_dispatched: u64,
@@ -63,7 +56,6 @@ pub(crate) struct Reads {
     unconfirmed_round: Option<u64>,
 }
 
-/// Reads waiting for the reply to one query.
 #[derive(Debug)]
 struct Asked {
     query: ReadQuery,
@@ -74,11 +66,9 @@ struct Asked {
     reads: Vec<DirectRead>,
 }
 
-/// Reads waiting for the entry at their read index.
 #[derive(Debug)]
 struct Indexed {
     index: LogIndex,
-    /// See [`DirectRead::leader_time`].
     leader_time: Option<Instant>,
     reads: Vec<DirectRead>,
 }
@@ -89,7 +79,6 @@ struct Dispatched {
     bytes: usize,
 }
 
-/// Admission and execution.
 impl Reads {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
@@ -135,6 +124,7 @@ impl Reads {
         });
     }
 
+    /// Queues one read for the next query. Returns `false` if it's dropped because of the limits.
     #[inline]
     fn add(&mut self, read: DirectRead, capacity: usize, out: &mut Outbox) -> bool {
         let limits = &self.config.limits;
@@ -156,7 +146,8 @@ impl Reads {
         true
     }
 
-    /// Dispatches the reads whose read index is at most `last_entry`, and returns how many.
+    /// Dispatches the reads whose read index is at most `last_entry`, and returns how many there
+    /// were.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
         // Only the applier's report frees a slot, so a withheld read would leak one.
@@ -164,7 +155,7 @@ impl Reads {
             return 0;
         }
 
-        let before = self.last_dispatched;
+        let previous_last = self.last_dispatched;
         let is_ready =
             |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
         for indexed in self.indexed.extract_if(.., is_ready) {
@@ -181,7 +172,7 @@ impl Reads {
                 }));
             }
         }
-        self.last_dispatched - before
+        self.last_dispatched - previous_last
     }
 
     /// Frees the slots of the reads up to number `last`.
@@ -200,7 +191,6 @@ impl Reads {
         self.needs_entry |= self.add(read, usize::MAX, out);
     }
 
-    /// Expires old reads and detects a lost query.
     pub(crate) fn tick(&mut self, now: Instant) {
         if self.counts.total() > 0 {
             self.expire(now - self.config.timing.order_age_max);
@@ -211,39 +201,37 @@ impl Reads {
             .is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
     }
 
-    /// Drops all reads that aren't dispatched yet.
     pub(crate) fn discard_waiting(&mut self) {
         self.expire(Instant::FAR_FUTURE);
         self.is_repeat_due = false;
     }
 
-    fn expire(&mut self, oldest: Instant) {
-        let mut is_young = |read: &DirectRead| {
-            let is_young = read.received >= oldest;
-            if !is_young {
+    /// Drops the undispatched reads that were received before `cutoff`.
+    fn expire(&mut self, cutoff: Instant) {
+        let mut keep_or_release = |read: &DirectRead| {
+            let is_expired = read.received < cutoff;
+            if is_expired {
                 self.counts.remove(read.request.key, 1);
                 self.bytes.remove(read.request.key, read.body.len());
             }
-            is_young
+            !is_expired
         };
 
-        self.fresh.retain(&mut is_young);
+        self.fresh.retain(&mut keep_or_release);
         self.needs_entry &= !self.fresh.is_empty();
         for asked in &mut self.asked {
-            asked.reads.retain(&mut is_young);
+            asked.reads.retain(&mut keep_or_release);
         }
 
-        // A query with no reads left still covers the earlier ones.
-        while self
-            .asked
-            .front()
-            .is_some_and(|asked| asked.reads.is_empty())
+        // Only drop queries from the front, because a later one's reply also answers earlier reads.
+        while let Some(query) = self.asked.front()
+            && query.reads.is_empty()
         {
             self.asked.pop_front();
         }
 
         self.indexed.retain_mut(|indexed| {
-            indexed.reads.retain(&mut is_young);
+            indexed.reads.retain(&mut keep_or_release);
             !indexed.reads.is_empty()
         });
     }
@@ -277,14 +265,13 @@ impl Reads {
     }
 }
 
-/// Queries for a read index.
 impl Reads {
     #[inline]
     fn needs_query(&self) -> bool {
         !self.fresh.is_empty() || self.is_repeat_due
     }
 
-    /// Starts a query if any read needs one. The caller passes it to the leader.
+    /// Starts a query if any read needs one, and returns it for the caller to pass to the leader.
     #[inline]
     pub(crate) fn start_query(&mut self, cx: &mut Context<'_>) -> Option<ReadQuery> {
         if !self.needs_query() {
@@ -310,7 +297,6 @@ impl Reads {
         Some(query)
     }
 
-    /// Returns when this follower's next query is due.
     #[inline]
     pub(crate) fn next_query(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
         if !self.needs_query() || raft.other_leader().is_none() {
@@ -333,7 +319,8 @@ impl Reads {
         self.unconfirmed_round.is_some() || self.needs_query()
     }
 
-    /// Sends this follower's confirmation and query, if either is due.
+    /// Sends the leader this follower's confirmation of its latest round and our next query, if
+    /// either is due.
     pub(crate) fn send_to_leader(&mut self, stale_store: Option<StaleStore>, cx: &mut Context<'_>) {
         let round = self.unconfirmed_round.take();
         // A rolled-back store may have forgotten a vote, so its term proves nothing.
@@ -344,7 +331,7 @@ impl Reads {
 
         let is_query_due = self
             .next_query(cx.now, cx.raft)
-            .is_some_and(|at| at <= cx.now);
+            .is_some_and(|due| due <= cx.now);
         if round.is_none() && !is_query_due {
             return;
         }
@@ -360,6 +347,7 @@ impl Reads {
         cx.send(leader.node(), &Message::ReadAck(ReadAck { round, query }));
     }
 
+    /// Assigns the leader's read index to the reads of the answered query and of all earlier ones.
     pub(crate) fn handle_read_index(&mut self, reply: &ReadIndex, out: &mut Outbox) {
         // A reply meant for our previous process predates our reads.
         if guard!(
@@ -370,24 +358,23 @@ impl Reads {
             return;
         }
 
-        let is_new_entry = self
+        // If the query asked for a new entry, the reads take their time from that entry.
+        let has_new_entry = self
             .asked
             .iter()
             .any(|asked| asked.query.number == reply.query && asked.query.needs_entry);
-        let leader_time = if is_new_entry { None } else { Some(reply.time) };
-
-        let is_answered = |asked: &Asked| {
-            !guard!(
-                "read-index-of-earlier-query",
-                asked.query.number > reply.query
-            )
+        let leader_time = if has_new_entry {
+            None
+        } else {
+            Some(reply.time)
         };
-        let answered = self
-            .asked
-            .iter()
-            .take_while(|asked| is_answered(asked))
-            .count();
-        for Asked { reads, .. } in self.asked.drain(..answered) {
+
+        let is_answered = |asked: &&Asked| {
+            let is_later = asked.query.number > reply.query;
+            !guard!("read-index-of-earlier-query", is_later)
+        };
+        let answered_count = self.asked.iter().take_while(is_answered).count();
+        for Asked { reads, .. } in self.asked.drain(..answered_count) {
             self.indexed.push(Indexed {
                 index: reply.index,
                 leader_time,
@@ -396,9 +383,9 @@ impl Reads {
         }
     }
 
-    /// Makes all waiting reads query again, after a change of term or role.
+    /// Requeues all waiting reads after a change of term or role.
     ///
-    /// Their read indexes would stay valid, but the next leader may have a shorter log, and an idle
+    /// Their read indexes are still valid, but if the next leader has a shorter log, an idle
     /// cluster would never reach them.
     pub(crate) fn restart_queries(&mut self) {
         guard!(
@@ -417,7 +404,6 @@ impl Reads {
         }
     }
 
-    /// Whether any state refers to the current leader.
     pub(crate) fn depends_on_leader(&self) -> bool {
         !self.asked.is_empty() || !self.indexed.is_empty() || self.unconfirmed_round.is_some()
     }

@@ -1,8 +1,8 @@
 //! Request bodies on their way into the log.
 //!
 //! The log orders only metadata. A body arrives by multicast, waits in the unordered set, and moves
-//! into the log with its entry. This module also detects duplicate requests, and fetches lost
-//! bodies from other members. See docs/internals/protocol/normal-case.md#unordered-set and
+//! into the log with its entry. This module also detects duplicates and fetches lost bodies. See
+//! docs/internals/protocol/normal-case.md#unordered-set and
 //! docs/internals/protocol/loss.md#missing-body.
 
 mod return_paths;
@@ -28,18 +28,18 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
+/// Bytes of a fetch reply's datagram that are reserved for headers.
+const REPLY_HEADROOM: usize = 128;
+
 pub(crate) struct Bodies {
     config: Arc<NodeConfig>,
     unordered: UnorderedSet,
     fetcher: Fetcher,
-    /// Recently ordered sessionless writes, for deduplication.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
-    /// Pieces that members have asked for, waiting on a WAL read.
     deferred: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
-/// Whether a node has seen a request before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Known {
     No,
@@ -56,14 +56,11 @@ pub(crate) struct Queued {
     /// The client key, by which the leader shares its capacity among clients.
     pub(crate) key: u32,
     pub(crate) identity: Digest,
-    /// Serial number of this insertion, which changes if the request is removed and inserted again.
     pub(crate) stay: u64,
     pub(crate) size: Size,
 }
 
-/// The unordered set.
 impl Bodies {
-    /// `sessionless` holds the sessionless requests of the restored log.
     pub(crate) fn new(config: &Arc<NodeConfig>, sessionless: SessionlessDedup) -> Self {
         Self {
             config: Arc::clone(config),
@@ -83,7 +80,6 @@ impl Bodies {
         &self.sessionless
     }
 
-    /// Whether `head` duplicates a recently ordered sessionless write.
     pub(crate) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
         head.session.is_none()
             && self
@@ -91,14 +87,13 @@ impl Bodies {
                 .is_duplicate(now, head.client, &head.identity)
     }
 
-    /// Whether a request that arrived `at` is too old to be ordered.
     #[inline]
-    pub(crate) fn is_old(&self, now: Instant, at: Instant) -> bool {
-        now.since(at) >= self.config.timing.order_age_max
+    pub(crate) fn is_old(&self, now: Instant, arrived_at: Instant) -> bool {
+        now.since(arrived_at) >= self.config.timing.order_age_max
     }
 
-    /// Whether `head` is a session operation whose latest entry is [old](Self::is_old), with no
-    /// copy waiting to be ordered.
+    /// Whether `head` repeats a session operation that was logged [long ago](Self::is_old) and has
+    /// no copy waiting to be ordered.
     pub(crate) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
         let record = log.find(&head.identity).and_then(|index| log.get(index));
         let is_old = record.is_some_and(|record| self.is_old(now, record.at));
@@ -124,20 +119,20 @@ impl Bodies {
         // Once we've forgotten a sessionless write, the same bytes are a new request, even if the
         // old one is still in the log.
         let known = if head.session.is_some() {
-            cx.raft
-                .log()
-                .find(&head.identity)
-                .map_or(Known::No, Known::Logged)
-        } else if guard!("sessionless-copy-was-ordered", self.was_ordered(now, head))
-            || !cx.raft.is_leader()
-                && guard!(
-                    "late-copy-of-read",
-                    self.sessionless.take_expected(now, &head.identity)
-                )
-        {
+            let index = cx.raft.log().find(&head.identity);
+            index.map_or(Known::No, Known::Logged)
+        } else if guard!("sessionless-copy-was-ordered", self.was_ordered(now, head)) {
             Known::Copy
-        } else {
+        } else if cx.raft.is_leader() {
             Known::No
+        } else {
+            // A read's entry can overtake the client's multicast.
+            let is_late_copy = self.sessionless.take_expected(now, &head.identity);
+            if guard!("late-copy-of-read", is_late_copy) {
+                Known::Copy
+            } else {
+                Known::No
+            }
         };
 
         if known != Known::No {
@@ -146,12 +141,11 @@ impl Bodies {
         known
     }
 
-    /// Remembers where a request to open a session came from; see [`return_paths`].
     pub(crate) fn record_opening(&mut self, head: RequestHead) {
         self.return_paths.record_opening(head);
     }
 
-    /// Returns `None` if the unordered set is full.
+    /// Adds a request to the unordered set, or returns `None` if the set is full.
     pub(crate) fn insert(
         &mut self,
         now: Instant,
@@ -209,8 +203,6 @@ impl Bodies {
         self.unordered.contains(identity) || log.body_of(identity).is_some()
     }
 
-    /// Returns the length of a body we hold. An entry with any other length refers to a different
-    /// request.
     pub(crate) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
         match self.unordered.get(identity) {
             Some(waiting) => Some(waiting.body.len()),
@@ -230,9 +222,7 @@ impl Bodies {
 impl Bodies {
     /// Builds the next record of `log`, moving the entry's body out of the unordered set.
     ///
-    /// # Panics
-    ///
-    /// If the entry needs a body that we don't have.
+    /// Panics if the entry needs a body that we don't have.
     pub(crate) fn join(
         &mut self,
         now: Instant,
@@ -252,12 +242,11 @@ impl Bodies {
         let identity = entry.request.identity;
         if entry.request.session.is_none() {
             self.sessionless.ordered(now, &entry);
-            if entry.read_only
-                && self
-                    .unordered
-                    .get(&identity)
-                    .is_none_or(|waiting| waiting.is_ordered)
-            {
+            let has_unordered_copy = || {
+                let waiting = self.unordered.get(&identity);
+                waiting.is_some_and(|waiting| !waiting.is_ordered)
+            };
+            if entry.read_only && !has_unordered_copy() {
                 self.sessionless.expect_copy(now, identity);
             }
         }
@@ -267,7 +256,7 @@ impl Bodies {
 
         // Behind NAT, our copy of a request to open a session has a different identity. In that
         // case we've also fetched the leader's copy, unless the body is empty.
-        let own = if entry.request.opens_session()
+        let own_copy = if entry.request.opens_session()
             && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered)
         {
             self.return_paths
@@ -277,24 +266,23 @@ impl Bodies {
             None
         };
 
-        let client = |waiting: &Waiting| waiting.head.client;
         if entry.replier == self.config.me.node()
-            && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
-            && seen != entry.request.client
+            && let Some(copy) = own_copy.as_ref().or(waiting.as_ref())
+            && copy.head.client != entry.request.client
         {
             self.return_paths
-                .insert(log.last() + 1, &entry.request, seen);
+                .insert(log.last() + 1, &entry.request, copy.head.client);
         }
 
         let body_and_time = |waiting: Waiting| (waiting.body, waiting.arrival.began);
-        let waiting = match waiting {
+        let received = match waiting {
             Some(waiting) => Some(body_and_time(waiting)),
             None if entry.needs_body() => None,
-            None => own.map(body_and_time),
+            None => own_copy.map(body_and_time),
         };
         // The log already has the body if a read is ordered again, or two leaders ordered the same
         // write.
-        let body = waiting.or_else(|| log.body_of(&identity).map(|body| (body.clone(), now)));
+        let body = received.or_else(|| log.body_of(&identity).map(|body| (body.clone(), now)));
         let (body, at) = match body {
             Some(found) if entry.needs_body() => found,
             Some((_, at)) => (Bytes::new(), at),
@@ -331,8 +319,8 @@ impl Bodies {
 
     /// Starts over from a received snapshot, whose deduplication state is `sessionless`.
     ///
-    /// `replaced` are the uncommitted records that this process had appended to the old log. Their
-    /// requests return to the unordered set, unless the snapshot is known to include them.
+    /// `replaced` holds the uncommitted records that this process had appended to the old log.
+    /// Their requests return to the unordered set, unless the snapshot is known to include them.
     pub(crate) fn restore(
         &mut self,
         now: Instant,
@@ -341,20 +329,19 @@ impl Bodies {
         out: &mut Outbox,
     ) {
         self.fetcher.clear();
-        // We can't tell which of these requests the snapshot includes. They would crowd out new
-        // ones, and we'd order them again if we became leader.
+        // The snapshot may already include the unordered requests. If we kept them, they would
+        // crowd out new ones, and we'd order them again as leader.
         self.discard_all(now, out);
         self.sessionless = sessionless;
 
         for record in replaced {
-            if record.entry.is_request()
-                && !guard!(
-                    "put-back-in-snapshot",
-                    self.was_ordered(now, &record.entry.request)
-                )
-            {
-                self.unordered
-                    .put_back(record.at, record.entry.request, record.body);
+            if !record.entry.is_request() {
+                continue;
+            }
+
+            let request = record.entry.request;
+            if !guard!("put-back-in-snapshot", self.was_ordered(now, &request)) {
+                self.unordered.put_back(record.at, request, record.body);
             }
         }
     }
@@ -370,9 +357,7 @@ impl Bodies {
     }
 }
 
-/// Recovery of lost bodies.
 impl Bodies {
-    /// Schedules a fetch of a missing body.
     pub(crate) fn schedule_fetch(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
         if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
@@ -436,12 +421,10 @@ impl Bodies {
         self.fetcher.len()
     }
 
-    /// Returns when to call [`Self::fetch`] next.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.fetcher.next_due()
     }
 
-    /// Sends the fetches and retries that are due to `sources`.
     pub(crate) fn fetch(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
         for (peer, fetch) in self.fetcher.ask(cx.now, sources) {
             cx.counters().fetches_sent += 1;
@@ -453,16 +436,17 @@ impl Bodies {
     /// datagram-sized messages where possible.
     pub(crate) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
-        let budget = cx.out.packet_max().saturating_sub(128);
+        let budget = cx.out.packet_max().saturating_sub(REPLY_HEADROOM);
         let empty_reply = || message::Bodies {
             found: Vec::new(),
             missing: Vec::new(),
         };
         let mut reply = empty_reply();
-        let mut len = 0;
+        let mut reply_len = 0;
 
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
+                // A cache miss makes `read` request the entry from the WAL.
                 if raft.log().is_only_in_wal(item.index) && raft.log().read(item.index).is_none() {
                     self.defer(to, *item);
                     continue;
@@ -470,7 +454,7 @@ impl Bodies {
                 if reply.missing.last() != Some(&item.identity) {
                     cx.counters().bodies_unavailable += 1;
                     reply.missing.push(item.identity);
-                    len += 16;
+                    reply_len += size_of::<Digest>();
                 }
                 continue;
             };
@@ -478,35 +462,36 @@ impl Bodies {
             if piece.number == 0 {
                 cx.counters().bodies_sent += 1;
             }
-            if raft.leader() == Some(to)
-                && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1))
-                    .is_empty()
-            {
+            let is_last_piece = || {
+                let next = piece.number.saturating_add(1);
+                Piece::range(piece.head.body_len as usize, next).is_empty()
+            };
+            if raft.leader() == Some(to) && is_last_piece() {
                 self.unordered.record_sent(&item.identity, raft.term());
             }
 
-            if len > 0 && len + piece.encoded_len() > budget {
+            if reply_len > 0 && reply_len + piece.encoded_len() > budget {
                 let full = std::mem::replace(&mut reply, empty_reply());
                 cx.send(to.node(), &Message::Bodies(full));
-                len = 0;
+                reply_len = 0;
             }
-            len += piece.encoded_len();
+            reply_len += piece.encoded_len();
             reply.found.push(piece);
         }
 
-        if len > 0 {
+        if reply_len > 0 {
             cx.send(to.node(), &Message::Bodies(reply));
         }
     }
 
     fn defer(&mut self, to: MemberId, item: FetchItem) {
-        if self.deferred_len() < self.config.limits.deferred_pieces_max
-            && !self
-                .deferred
-                .get(&to)
-                .is_some_and(|items| items.contains(&item))
-        {
-            self.deferred.entry(to).or_default().push(item);
+        if self.deferred_len() >= self.config.limits.deferred_pieces_max {
+            return;
+        }
+
+        let items = self.deferred.entry(to).or_default();
+        if !items.contains(&item) {
+            items.push(item);
         }
     }
 
@@ -514,7 +499,6 @@ impl Bodies {
         self.deferred.values().map(Vec::len).sum()
     }
 
-    /// Retries the fetches that were waiting on a WAL read.
     pub(crate) fn answer_deferred(&mut self, cx: &mut Context<'_>) {
         for (to, items) in std::mem::take(&mut self.deferred) {
             self.handle_fetch(to, &Fetch { items }, cx);
@@ -536,13 +520,11 @@ impl Bodies {
         }
     }
 
-    /// Whether a fetched `body` matches the identity and length in `head`.
     pub(crate) fn is_genuine(&self, head: &RequestHead, body: &[u8]) -> bool {
         head.body_len as usize == body.len() && self.identity_of(head, body) == head.identity
             || mutated!(FetchedBodyUnchecked)
     }
 
-    /// Looks up a requested piece in the log, then in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| {
             log.read(index)

@@ -2,8 +2,8 @@
 //!
 //! An entry holds the client address that the leader saw. A symmetric NAT uses a different port for
 //! each node and lets only that node's replies through, so the replier prefers the source of its
-//! own copy. This never affects replicated state. It doesn't help behind a gateway, whose copies
-//! carry the port that the gateway saw.
+//! own copy. This never affects replicated state, and doesn't help behind a gateway, whose copies
+//! all carry the port that the gateway saw.
 //!
 //! See docs/internals/protocol/networks.md#clients-behind-nat.
 
@@ -22,7 +22,6 @@ const OPENINGS_MAX: usize = 256;
 pub(super) struct ReturnPaths {
     /// Source addresses that differ from the log's, for the entries we have yet to answer.
     seen: BTreeMap<LogIndex, Source>,
-    /// Recent requests to open a session, oldest first.
     openings: VecDeque<RequestHead>,
 }
 
@@ -51,22 +50,23 @@ impl ReturnPaths {
             .map(|head| head.identity)
     }
 
-    pub(super) fn insert(&mut self, index: LogIndex, request: &RequestHead, seen: Address) {
+    pub(super) fn insert(&mut self, index: LogIndex, request: &RequestHead, address: Address) {
         let source = Source {
             identity: request.identity,
-            address: seen,
+            address,
         };
         self.seen.insert(index, source);
     }
 
-    /// Returns the source address for the committed entry at `index`, unless another leader has
-    /// replaced it, and forgets all addresses up to there.
+    /// Returns the source address recorded for the committed `request` at `index`, and forgets all
+    /// addresses up to that index.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         while let Some(first) = self.seen.first_entry()
             && *first.key() <= index
         {
-            let (at, source) = first.remove_entry();
-            if at == index && source.identity == request.identity {
+            let (source_index, source) = first.remove_entry();
+            // Another leader may have replaced the entry.
+            if source_index == index && source.identity == request.identity {
                 return Some(source.address);
             }
         }

@@ -1,11 +1,10 @@
 //! Decides which requests get congestion marks. See docs/internals/protocol/flow-control.md.
 //!
-//! A request waits in its socket, in the leader's queue, and behind the applier's work. That last
-//! wait is still ahead when it's marked, so the wait of the oldest unanswered request stands in for
-//! it.
+//! A request waits in its socket, in the leader's queue, and for the applier. It's marked before
+//! that last wait, which is therefore estimated from the oldest unanswered request.
 //!
-//! The backlog also measures the applier's *pace*, its time per request. Dispatched work can't be
-//! dropped, so the node bounds it by duration.
+//! Dispatched work can't be dropped, so the backlog also measures the applier's *pace*, or time per
+//! request, to let the node limit how much it dispatches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,8 +20,8 @@ use crate::log::entry::RequestHead;
 /// Queue depth needed just to keep the applier busy, plus two per worker. Anything less isn't
 /// congestion, however slow the requests.
 const BUSY: u64 = 8;
-/// Extra depth allowed while key lookups wait for the disk. The keys of many requests are then read
-/// ahead at once, so `BUSY` alone would halve throughput.
+/// Extra depth allowed while key lookups wait for the disk. Reading ahead needs many queued
+/// requests, and without this allowance throughput would halve.
 const BUSY_WHILE_COLD: u64 = 256;
 
 /// Total at which the per-key counts are halved, so that old traffic weighs less.
@@ -31,37 +30,30 @@ const SHARES_OVER: u32 = 512;
 /// Requests that may always be in flight, however slow the service, plus two per worker.
 const CAPACITY_MIN: u64 = 4;
 
-/// Number of requests over which the pace is averaged.
 const PACE_OVER: u64 = 32;
 
-/// One round can raise the pace to at most `4 * pace + PACE_STEP` nanoseconds, so that a single
-/// pause doesn't look like a slow service.
+/// One round can raise the pace by at most this factor plus [`PACE_STEP`] nanoseconds, so that a
+/// single pause doesn't look like a slow service.
+const PACE_GROWTH_MAX: u64 = 4;
 const PACE_STEP: u64 = 50_000;
 
-/// Tracks dispatched requests and detects when they form a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     /// Unfinished rounds with a request that we must answer, oldest first.
     rounds: VecDeque<Round>,
-    /// Total requests dispatched.
     requests: u64,
-    /// Value of `requests` at the start of the current round.
     before: u64,
-    /// Direct reads among `requests`.
     reads: u64,
     reads_done: u64,
     busy: u64,
-    /// See [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
     is_cold: bool,
     capacity_min: u64,
-    /// When the last completed round finished.
     executed_at: Instant,
-    /// Value of `requests` at the end of that round.
+    /// Number of requests up to the end of the last completed round.
     executed: u64,
     /// Estimated nanoseconds per request. Too low if the applier is often idle.
     pace: u64,
     queue: StandingQueue,
-    /// Whether the applier has drained since the last call to `mark`.
     has_caught_up: bool,
     /// Recent operations that met a standing queue, by client key.
     shares: BTreeMap<u32, u32>,
@@ -77,7 +69,6 @@ struct Round {
     until: u64,
 }
 
-/// The last item of work in a round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     Entry(LogIndex),
@@ -118,15 +109,15 @@ impl Backlog {
 
     /// Ends a round of entries followed by `reads` direct reads.
     ///
-    /// `answered` is the last unapplied entry that we must answer. A round with no new such entry
-    /// and no reads isn't measured, because its execution may be deferred.
+    /// `last_owed` is the last unapplied entry that we must answer. A round without a new reply or
+    /// read isn't measured, because the applier may defer its execution.
     #[inline]
-    pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
+    pub(super) fn end_round(&mut self, now: Instant, last_owed: Option<LogIndex>, reads: u64) {
         self.requests += reads;
         self.reads += reads;
         let before = std::mem::replace(&mut self.before, self.requests);
 
-        let end = match answered {
+        let end = match last_owed {
             _ if reads > 0 => End::Read(self.reads),
             Some(index) if self.last_entry() < Some(index) => End::Entry(index),
             _ => return,
@@ -160,13 +151,12 @@ impl Backlog {
         self.reads.saturating_sub(self.reads_done)
     }
 
-    /// Removes the rounds that are complete now that the applier has `reached` this work, and
-    /// updates the pace.
+    /// Removes the rounds that end at or before `progress`, and updates the pace.
     #[inline]
-    fn remove_complete(&mut self, now: Instant, reached: End) {
-        let mut complete = 0;
+    fn remove_complete(&mut self, now: Instant, progress: End) {
+        let mut completed = 0;
         for (position, round) in self.rounds.iter().enumerate() {
-            let is_complete = match (round.end, reached) {
+            let is_complete = match (round.end, progress) {
                 (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done)) => {
                     end <= done
                 }
@@ -175,34 +165,37 @@ impl Backlog {
             if !is_complete {
                 break;
             }
-            complete = position + 1;
+            completed = position + 1;
         }
-        if complete == 0 {
+        if completed == 0 {
             return;
         }
 
-        let started = self.executed_at.max(self.rounds[0].at);
-        let before = self.executed;
+        let started_at = self.executed_at.max(self.rounds[0].at);
+        let executed_before = self.executed;
         self.executed_at = now;
-        self.executed = self.rounds[complete - 1].until;
-        for _ in 0..complete {
+        self.executed = self.rounds[completed - 1].until;
+        for _ in 0..completed {
             self.rounds.pop_front();
         }
         self.has_caught_up |= self.rounds.is_empty();
 
-        let count = self.executed - before;
-        let elapsed = now.as_nanos().saturating_sub(started.as_nanos());
-        let mean = (self.pace * PACE_OVER.saturating_sub(count) + elapsed) / count.max(PACE_OVER);
-        if count > 0 {
-            self.pace = mean.min(4 * self.pace + PACE_STEP);
+        let count = self.executed - executed_before;
+        if count == 0 {
+            return;
         }
+
+        // In this moving average, the old pace fills the part of the window that `count` leaves.
+        let elapsed = now.as_nanos().saturating_sub(started_at.as_nanos());
+        let old_weight = PACE_OVER.saturating_sub(count);
+        let mean = (self.pace * old_weight + elapsed) / count.max(PACE_OVER);
+        self.pace = mean.min(PACE_GROWTH_MAX * self.pace + PACE_STEP);
     }
 
-    /// Estimates how many requests the applier can execute within `time`.
     #[inline]
     pub(crate) fn capacity(&self, time: Duration) -> usize {
-        let time = time.as_nanos() as u64;
-        usize::try_from((time / self.pace.max(1)).max(self.capacity_min)).unwrap_or(usize::MAX)
+        let requests = time.as_nanos() as u64 / self.pace.max(1);
+        usize::try_from(requests.max(self.capacity_min)).unwrap_or(usize::MAX)
     }
 
     /// Returns the time to allow for `requests` queued requests: twice the estimate, since
@@ -222,34 +215,35 @@ impl Backlog {
         let Some(oldest) = self.rounds.front() else {
             return Duration::ZERO;
         };
-        let busy = self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
-        if self.requests - oldest.before < busy {
+        let cold_allowance = if self.is_cold { BUSY_WHILE_COLD } else { 0 };
+        let depth = self.requests - oldest.before;
+        if depth < self.busy + cold_allowance {
             return Duration::ZERO;
         }
 
         now.since(oldest.at)
     }
 
-    /// Returns the congestion mark for `request`, which has waited here since `queued`.
+    /// Returns the congestion mark for `request`.
     ///
-    /// If it may have overtaken older requests, a short wait doesn't prove that the queue has
+    /// If the request may have overtaken older ones, a short wait doesn't prove that the queue has
     /// drained.
     #[inline]
     pub(crate) fn mark(
         &mut self,
         now: Instant,
         request: &RequestHead,
-        queued: Instant,
+        queued_at: Instant,
         may_have_overtaken: bool,
     ) -> Mark {
+        let has_caught_up = std::mem::take(&mut self.has_caught_up);
+        let waited = now.since(queued_at);
         // As in CoDel, a queue that has drained isn't standing, even if no request saw it empty.
-        if std::mem::take(&mut self.has_caught_up)
-            && now.since(queued) <= TARGET_DELAY
-            && !may_have_overtaken
-        {
+        if has_caught_up && waited <= TARGET_DELAY && !may_have_overtaken {
             self.queue = StandingQueue::default();
         }
-        let wait = now.since(queued) + self.wait(now);
+
+        let wait = waited + self.wait(now);
         if may_have_overtaken && wait <= TARGET_DELAY {
             return Mark::NONE;
         }
@@ -262,11 +256,11 @@ impl Backlog {
         }
     }
 
-    /// Adds `operations` to the count for `key`, and returns whether that is at least half the
-    /// mean.
+    /// Charges `operations` to a client key, and returns whether it has used at least half the mean
+    /// share.
     ///
-    /// Only such keys are marked. Otherwise one client could ignore its marks while the others back
-    /// off to nothing.
+    /// Only such keys are marked, or one client could ignore its marks while the others back off to
+    /// nothing.
     fn count_against_share(&mut self, key: u32, operations: u32) -> bool {
         if self.shares_total >= SHARES_OVER {
             self.shares.retain(|_, count| {

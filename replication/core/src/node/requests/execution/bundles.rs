@@ -24,7 +24,6 @@ impl Bundles {
         self.surplus += u64::from(surplus);
     }
 
-    /// Counts the unapplied operations beyond the first of each bundle.
     #[inline]
     pub(super) const fn surplus(&self) -> u64 {
         self.surplus

@@ -1,14 +1,14 @@
-//! Compares state hashes between replicas, because services have bugs too.
+//! Detects and repairs replicas whose state differs, for example because of a bug in the service.
 //!
 //! The log determines when the state is hashed, so all replicas hash at the same indexes. Each node
 //! sends its latest hash to the others and judges only itself.
 //!
-//! A node whose hash differs from a quorum's has *diverged*. It sends no replies, events or
-//! snapshots until a peer's snapshot repairs it, but still votes and acknowledges, since its log is
-//! fine. If the quorum runs a different build, the diverged state may be the last correct one, so
-//! its repair is *held* until an operator decides or a quorum runs the same build.
+//! A node whose hash differs from a quorum's has *diverged*. It still votes and acknowledges, but
+//! sends no replies, events or snapshots until a peer's snapshot repairs it. If the quorum runs a
+//! different build, the diverged state may be the last correct one, so its repair is *held* until
+//! an operator decides or a quorum runs the same build.
 //!
-//! If no hash has a quorum, only an operator can decide. Replicas then *defer* to the leader, and
+//! If no hash has a quorum, an operator can tell the replicas to *defer* to the leader. They then
 //! count as diverged if their hash differs from the leader's.
 //!
 //! See docs/internals/protocol/divergence.md#replicas-that-differ.
@@ -43,14 +43,10 @@ const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct Divergence {
     config: Arc<NodeConfig>,
     digests: StateDigests,
-    /// The first entry at or after this log time triggers the next hash.
     period_end: Instant,
-    /// Index of the last hash requested from the applier.
     requested: LogIndex,
-    /// Lowest index whose hashes are still to be compared.
     open_from: LogIndex,
     next_send: Instant,
-    /// The dispatched index when we last sent our hash.
     dispatched_at_send: LogIndex,
     confirmed: LogIndex,
     confirmed_hash: Option<StateHash>,
@@ -61,21 +57,18 @@ pub(crate) struct Divergence {
     defers: bool,
     settled_at: LogIndex,
     difference: Option<DivergenceReport>,
-    /// Index of the last installed snapshot.
     installed: LogIndex,
     replay_mismatch: Option<ReplayMismatch>,
     trusted_from: LogIndex,
     repair_at: Instant,
 }
 
-/// Since when, and at which index, no hash has had a quorum.
 #[derive(Clone, Copy, Debug)]
 struct Dispute {
     since: Instant,
     index: LogIndex,
 }
 
-/// A replay that didn't reproduce the stored hashes.
 #[derive(Clone, Copy, Debug)]
 struct ReplayMismatch {
     changed: ChangedReplies,
@@ -89,7 +82,6 @@ impl Divergence {
         self.diverged_at
     }
 
-    /// Whether the diverged state must be kept, because it may be the correct one.
     pub(crate) fn is_repair_held(&self) -> bool {
         self.is_repair_held
     }
@@ -98,7 +90,6 @@ impl Divergence {
         self.confirmed_hash.is_some()
     }
 
-    /// The latest hash that a quorum has confirmed since this process started.
     pub(crate) fn confirmed_hash(&self) -> Option<StateHash> {
         self.confirmed_hash
     }
@@ -159,15 +150,17 @@ impl Divergence {
         }
     }
 
-    /// Starts a new hashing period if an entry at `time` is due one, and returns whether it did.
+    /// Starts a new hashing period if the current one has ended by `time`, and returns whether it
+    /// did.
     pub(super) fn begins_period(&mut self, time: Instant) -> bool {
         if time < self.period_end {
             return false;
         }
 
-        let period = PERIOD.as_nanos() as u64;
-        let periods = time.as_nanos() / period + 1;
-        self.period_end = Instant::from_nanos(periods.saturating_mul(period));
+        // Periods end at multiples of their length, so that all nodes agree on them.
+        let period_nanos = PERIOD.as_nanos() as u64;
+        let next_period = time.as_nanos() / period_nanos + 1;
+        self.period_end = Instant::from_nanos(next_period.saturating_mul(period_nanos));
         true
     }
 
@@ -176,7 +169,6 @@ impl Divergence {
         out.apply(Work::Digest);
     }
 
-    /// Requests one hash at or after `index`, once `dispatched` has reached it.
     pub(super) fn request_digest_from(
         &mut self,
         index: LogIndex,
@@ -218,13 +210,14 @@ impl Divergence {
     ) {
         // A diverged applier gets no work, so it would never deliver the hash.
         let is_unhashed = |this: &Self| dispatched > this.requested && this.diverged_at.is_none();
-        // A member that's shutting down waits for this hash.
-        let is_awaited = |member: &MemberId| {
+        let has_hashed_dispatched = |member: &MemberId| {
             self.digests
                 .newest(*member)
                 .is_some_and(|hash| hash.index == dispatched)
         };
-        if is_unhashed(self) && members.iter().any(is_awaited) {
+
+        // A member that is shutting down waits for us to confirm its last hash.
+        if is_unhashed(self) && members.iter().any(has_hashed_dispatched) {
             self.request_digest(dispatched, out);
         }
         if now < self.next_send {
@@ -235,6 +228,7 @@ impl Divergence {
         if self.dispatched_at_send == dispatched && is_unhashed(self) {
             self.request_digest(dispatched, out);
         }
+
         self.send_hash(now, dispatched, members, term, out);
         self.digests
             .retain(|member| member == self.config.me || members.contains(&member));
@@ -251,6 +245,7 @@ impl Divergence {
     ) {
         self.next_send = now + PERIOD;
         self.dispatched_at_send = dispatched;
+
         let Some(message) = self.digests.newest(self.config.me).map(Message::StateHash) else {
             return;
         };
@@ -270,6 +265,7 @@ impl Divergence {
     ) -> Option<(StateHash, Outcome)> {
         let me = self.config.me;
         let members = cx.raft.membership();
+        // A held repair is released once the other members form a quorum with our build.
         if self.is_repair_held {
             let runs_our_build = |member| {
                 self.digests
@@ -279,6 +275,7 @@ impl Divergence {
             self.is_repair_held =
                 !members.is_quorum(|member| member != me && runs_our_build(member));
         }
+
         if self.diverged_at.is_some() || mutated!(HashesIgnored) {
             return None;
         }
@@ -293,7 +290,9 @@ impl Divergence {
                 if !self.is_repair_held {
                     return None;
                 }
-                self.digests.at(me, index).map(|own| (*own, Outcome::Held))
+                self.digests
+                    .at(me, index)
+                    .map(|hash| (*hash, Outcome::Held))
             }
             (newest, Verdict::Disputed) => {
                 self.handle_disputed(newest, repair_min, cx);
@@ -317,9 +316,9 @@ impl Divergence {
     fn handle_diverged(&mut self, index: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         guard!("state-differs-from-majority");
         let me = self.config.me;
-        let other = self.digests.other_build(me, index, cx.raft.membership());
-        let difference = self.explain(other);
-        self.is_repair_held = other.is_some() && !self.defers;
+        let other_build = self.digests.other_build(me, index, cx.raft.membership());
+        let difference = self.explain(other_build);
+        self.is_repair_held = other_build.is_some() && !self.defers;
 
         let until = if self.is_repair_held {
             "and keeps its state, which may be the right one"
@@ -336,6 +335,8 @@ impl Divergence {
         self.quarantine(index, repair_min, cx.out);
     }
 
+    /// Handles hashes without a quorum. Once that has lasted for [`DISPUTE_TIMEOUT`], reports the
+    /// dispute and applies the operator's decision, if any.
     fn handle_disputed(&mut self, newest: LogIndex, repair_min: LogIndex, cx: &mut Context<'_>) {
         let Dispute { since, index } = *self.dispute.get_or_insert(Dispute {
             since: cx.now,
@@ -345,10 +346,11 @@ impl Divergence {
             return;
         }
 
-        if self.disputed_at.replace(index).is_none() {
+        let is_unreported = self.disputed_at.replace(index).is_none();
+        if is_unreported {
             let me = self.config.me;
-            let other = self.digests.other_build(me, newest, cx.raft.membership());
-            let difference = self.explain(other);
+            let other_build = self.digests.other_build(me, newest, cx.raft.membership());
+            let difference = self.explain(other_build);
             tracing::error!(
                 node = %me.node(), index, equal_at = self.confirmed,
                 "the states of the replicas differ, and no majority agrees, so clients may get \
@@ -361,22 +363,16 @@ impl Divergence {
         self.follow_leader(repair_min, cx);
     }
 
-    /// Describes the difference. `other` is a member that runs a different build, if any.
-    fn explain(&self, other: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
-        let me = self.config.me;
-        let own = self.config.program();
-        match other {
-            // This build has executed nothing before its snapshot.
-            Some((other, program)) => {
-                let equal_at = self.confirmed.max(self.installed);
-                DivergenceReport::by_upgrade(
-                    equal_at + 1,
-                    (me.node(), own),
-                    (other.node(), program),
-                )
-            }
-            None => DivergenceReport::unexplained(self.confirmed + 1),
-        }
+    /// Describes a difference for the operator, blaming an upgrade if a member runs another build.
+    fn explain(&self, other_build: Option<(MemberId, BuildInfo)>) -> DivergenceReport {
+        let Some((member, build)) = other_build else {
+            return DivergenceReport::unexplained(self.confirmed + 1);
+        };
+
+        // Our build can't have caused a difference before the snapshot that it started from.
+        let equal_at = self.confirmed.max(self.installed);
+        let ours = (self.config.me.node(), self.config.program());
+        DivergenceReport::by_upgrade(equal_at + 1, ours, (member.node(), build))
     }
 
     pub(super) fn defer(&mut self) {
@@ -401,23 +397,23 @@ impl Divergence {
         let Some(index) = self.digests.newest_difference(self.config.me, leader) else {
             return;
         };
-        // A leader that has abandoned its own state has no hash from its term, so two replicas
-        // never wait for each other's state.
+        // Ignore hashes from earlier terms. The leader may have abandoned that state, and then two
+        // replicas could wait for each other's.
         if guard!(
             "leader-hash-of-earlier-term",
             raft.log().term_at(index) != Some(raft.term())
         ) {
             return;
         }
+
         tracing::warn!(
             node = %self.config.me.node(), leader = %leader.node(), index,
             "fetching the leader's state, as the operator requested"
         );
-        // Only a hash at a new index ends the dispute, even in an idle group.
+        // Only a hash at a new index ends the dispute, so require a snapshot past our last hash.
         self.quarantine(index, repair_min.max(self.requested + 1), cx.out);
     }
 
-    /// Records that the replay has reproduced the confirmed hash at `index`.
     pub(super) fn handle_replay_match(&mut self, index: LogIndex) {
         self.confirmed = self.confirmed.max(index);
     }
@@ -459,14 +455,16 @@ impl Divergence {
 
     /// Stops the node after a replay mismatch if no member can supply a state in time.
     ///
-    /// Any member that has sent a hash can, because only verified states are hashed for peers.
+    /// Any member that has sent us a hash can supply one, because members only share the hashes of
+    /// verified states.
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
-        if let Some(ReplayMismatch { changed, deadline }) = self.replay_mismatch
-            && (now >= deadline || members.is_empty())
-            && members
-                .iter()
-                .all(|member| self.digests.newest(*member).is_none())
-        {
+        let Some(ReplayMismatch { changed, deadline }) = self.replay_mismatch else {
+            return;
+        };
+
+        let is_overdue = now >= deadline || members.is_empty();
+        let has_sent_hash = |member: &MemberId| self.digests.newest(*member).is_some();
+        if is_overdue && !members.iter().any(has_sent_hash) {
             out.stop(StopReason::ChangedReplies(changed));
         }
     }
@@ -495,8 +493,8 @@ impl Divergence {
         self.repair_at = now + REPAIR_PAUSE;
     }
 
-    /// Records that the snapshot at `index` replaces our state, which makes our earlier hashes
-    /// meaningless.
+    /// Discards our hashes and ends any divergence, because the snapshot at `index` replaces our
+    /// state.
     pub(super) fn handle_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
         self.digests.retain(|member| member != me);

@@ -1,8 +1,8 @@
 //! Measures how far execution lags the group, for [readiness](crate::node::StatusReport::unready).
 //!
-//! Indexes alone can't tell: a restarted node doesn't know what's committed, and under load the
-//! commit index is always ahead. Instead we timestamp the leader's commit index, and are up to date
-//! as of that time once we've executed it.
+//! Comparing indexes isn't enough, because a restarted node doesn't know what's committed, and
+//! under load the commit index is always ahead. Instead we timestamp the leader's commit index, and
+//! are up to date as of that time once we've executed it.
 
 use r2p2::Instant;
 
@@ -14,7 +14,6 @@ pub(super) struct Lag {
     reached: Option<Instant>,
 }
 
-/// A commit index of the leader, and when we learned of it.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     commit: LogIndex,
@@ -22,10 +21,11 @@ struct Sample {
 }
 
 impl Lag {
+    /// Samples the leader's `commit` index, unless we have yet to reach the previous sample.
     pub(super) fn record(&mut self, now: Instant, commit: LogIndex, applied: LogIndex) {
         self.reached = self.reached(applied);
-        let is_awaited = self.awaited.is_some_and(|sample| sample.commit > applied);
-        if !is_awaited {
+        let is_behind = self.awaited.is_some_and(|sample| sample.commit > applied);
+        if !is_behind {
             self.awaited = Some(Sample { commit, at: now });
         }
     }

@@ -1,8 +1,9 @@
 //! Dispatches committed entries to the applier and tracks its progress.
 //!
-//! Dispatch pauses after the service panics, and while the state differs from the majority's. Both
-//! are resolved by a snapshot, so several methods take `kept`, the stored snapshots in index order.
-//! After a restart, the state is unverified until the replay has reproduced the stored hashes.
+//! Dispatch pauses after the service panics, and while our state differs from the majority's.
+//! Either case is resolved by installing a snapshot, so several methods take the stored `snapshots`
+//! in index order. After a restart, the state is unverified until the replay has reproduced the
+//! stored hashes.
 //!
 //! See docs/internals/protocol/normal-case.md#apply-and-reply and
 //! docs/internals/protocol/divergence.md#replicas-that-differ.
@@ -46,10 +47,8 @@ use crate::service::{Descriptor, Incompatibility};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
-/// How far this node has executed its log.
 pub(crate) struct Execution {
     config: Arc<NodeConfig>,
-    /// Highest index handed to the applier.
     dispatched: LogIndex,
     applied: LogIndex,
     /// Entries up to here are executed without replying, because they were loaded at startup or are
@@ -57,23 +56,17 @@ pub(crate) struct Execution {
     restored: LogIndex,
     /// High-water mark of `dispatched`, which moves back when the state is restored.
     reached: LogIndex,
-    /// Where the service has panicked.
     halt: Option<Halt>,
     /// The skip decision in effect when the state was last restored after a panic.
     revived: Option<SkipDecision>,
-    /// What the applier was told to skip, by entry.
     skipped: BTreeMap<LogIndex, Skip>,
-
     bundles: Bundles,
-    /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
     /// Index range of the snapshots requested since `installing` was last `None`.
     installs: RangeInclusive<LogIndex>,
-    /// Unapplied entries for which we are the replier.
     owed: VecDeque<OwedReply>,
     /// Unapplied entries read back from the WAL, which the in-memory log's limits don't cover.
     from_wal: VecDeque<WalEntry>,
-    /// Total body length of `from_wal`.
     from_wal_bytes: usize,
     backlog: Backlog,
     queued_reads: QueuedReads,
@@ -113,7 +106,6 @@ impl SkipDecision {
 }
 
 impl Execution {
-    /// `log` is the log restored from disk, if any.
     pub(crate) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -152,7 +144,6 @@ impl Execution {
         last.saturating_sub(self.applied) + self.bundles.surplus()
     }
 
-    /// Yields the number of operations in each entry that we have yet to answer.
     pub(crate) fn owed(&self) -> impl Iterator<Item = usize> {
         self.owed.iter().map(|owed| usize::from(owed.operations))
     }
@@ -161,13 +152,11 @@ impl Execution {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
 
-    /// Whether one more request would probably be executed before `deadline`.
     pub(crate) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
         let operations = self.operations_until(self.dispatched);
         now + self.backlog.time_needed(operations) < deadline
     }
 
-    /// Whether a copy of this read is already queued, in `unreplicated` mode.
     pub(crate) fn has_read(&self, head: &RequestHead) -> bool {
         self.queued_reads.contains(head)
     }
@@ -176,13 +165,11 @@ impl Execution {
         &mut self.backlog
     }
 
-    /// Ends a batch of applier work that included `reads` direct reads.
     pub(crate) fn end_round(&mut self, now: Instant, reads: u64) {
         let last_owed = self.owed.back().map(|owed| owed.index);
         self.backlog.end_round(now, last_owed, reads);
     }
 
-    /// Records that the direct reads up to number `last` were executed.
     pub(crate) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
         self.backlog.reads_executed(now, last);
     }
@@ -201,7 +188,6 @@ impl Execution {
         self.applied.max(self.installing.unwrap_or(0))
     }
 
-    /// Returns the index of the entry on which the service has panicked.
     pub(crate) fn halted(&self) -> Option<LogIndex> {
         self.halt.map(|halt| halt.index)
     }
@@ -210,7 +196,6 @@ impl Execution {
         self.halt
     }
 
-    /// Whether the service has neither panicked nor diverged.
     pub(crate) fn is_sound(&self) -> bool {
         self.halt.is_none() && self.divergence.diverged_at().is_none()
     }
@@ -219,13 +204,12 @@ impl Execution {
         &self.divergence
     }
 
-    /// Whether entries loaded at startup are still unapplied.
     pub(crate) fn is_replaying(&self) -> bool {
         self.applied() < self.restored
     }
 
-    /// Whether the replay has been checked against all stored hashes. Until then, nothing that
-    /// depends on the state may leave the node.
+    /// Whether the replay has reproduced all stored hashes. Until then, nothing that depends on the
+    /// state may leave the node.
     pub(crate) fn is_verified(&self) -> bool {
         self.replay.next().is_none()
     }
@@ -246,14 +230,16 @@ impl Execution {
             return Err(Unavailable::Restoring);
         }
 
-        // Earlier reads may have seen any entry stored before startup or dispatched before a reset.
-        // A node that lost its log relies on the leader's commit index instead.
-        let is_current =
-            self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
-        // Until its first settings, the state has no active version or is the replaced cluster's.
-        let is_of_cluster =
+        // A read must not go back in time, and earlier reads may have seen any entry stored before
+        // startup or dispatched before a reset. A node that lost its log relies on the leader's
+        // commit index instead.
+        let last_seen = self.restored.max(self.reached);
+        let is_current = self.dispatched >= last_seen && self.up_to_date_at().is_some();
+        // Before this cluster's first settings entry, the state either has no active version or
+        // belongs to the cluster that was replaced.
+        let belongs_to_cluster =
             cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
-        if is_current && is_of_cluster {
+        if is_current && belongs_to_cluster {
             Ok(())
         } else {
             Err(Unavailable::CatchingUp)
@@ -280,7 +266,7 @@ impl Execution {
         );
 
         self.applied = index;
-        // A repair may queue a snapshot after the entry with the same index.
+        // Not `<=`, because a repair may queue a snapshot after the entry with the same index.
         self.installing.take_if(|installing| *installing < index);
         self.backlog.applied(now, index);
         self.queued_reads.applied(index);
@@ -307,7 +293,8 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Records a panic, or with `None` the recovery from one. Returns whether that is a change.
+    /// Records a panic, or the recovery from one if `halt` is `None`. Returns whether anything
+    /// changed.
     pub(crate) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
         if out.is_stopped() || halt == self.halt {
             return false;
@@ -322,8 +309,8 @@ impl Execution {
 
     /// Records the leader's commit index, which we must reach to be up to date.
     ///
-    /// It's ignored until an entry of the current term commits, because before that it may be far
-    /// too low, for example after all nodes restart.
+    /// The index is ignored until an entry of the current term commits, because it may be far too
+    /// low before that, for example after all nodes restart.
     pub(crate) fn record_leader_commit(
         &mut self,
         now: Instant,
@@ -336,15 +323,11 @@ impl Execution {
         }
     }
 
-    /// Returns the latest time whose committed entries have all been executed, if the state is
-    /// verified.
+    /// Returns the latest time as of which we've executed everything committed, or `None` if we've
+    /// never caught up or the state is unverified.
     pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
-        let reached = self.lag.reached(self.applied)?;
-        if self.is_verified() {
-            Some(reached)
-        } else {
-            None
-        }
+        let caught_up_at = self.lag.reached(self.applied)?;
+        self.is_verified().then_some(caught_up_at)
     }
 
     /// Records that the log was overwritten from `first` on, so that replies to the new entries
@@ -404,7 +387,6 @@ impl Execution {
     }
 }
 
-/// Dispatching work to the applier.
 impl Execution {
     /// Dispatches committed and persisted entries up to `limit`.
     ///
@@ -413,12 +395,12 @@ impl Execution {
     pub(crate) fn dispatch(
         &mut self,
         limit: LogIndex,
-        kept: impl Iterator<Item = SnapshotInfo>,
+        snapshots: impl Iterator<Item = SnapshotInfo>,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
     ) {
         let raft = cx.raft;
-        if self.divergence.diverged_at().is_some() || !self.may_execute(kept, cx) {
+        if self.divergence.diverged_at().is_some() || !self.may_execute(snapshots, cx) {
             return;
         }
 
@@ -438,21 +420,22 @@ impl Execution {
                 );
                 return;
             };
-            if index < log.first() && self.from_wal_bytes >= self.config.limits.window_bytes_max {
+            let is_from_wal = index < log.first();
+            if is_from_wal && self.from_wal_bytes >= self.config.limits.window_bytes_max {
                 return;
             }
 
-            // If a recovery kept this entry, the lost majority may have replaced it and, say,
-            // granted the same lock to another client. No node may answer it, not even one that
-            // joins later.
+            // An entry inherited through a recovery must never be answered, even by a node that
+            // joins later. The lost majority may have replaced it and, say, granted the same lock
+            // to another client.
             let is_inherited = !log.settings_at(index).cluster.agrees_with(cx.out.cluster());
             let is_mine = record.entry.replier == self.config.me.node();
-            // Repliers are voters, identified by node id. If this incarnation wasn't a voter yet,
-            // its predecessor answered, and the client may have reused the request id since.
-            let is_of_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
+            // Entries name their replier by node id. If this incarnation wasn't a voter yet, the
+            // reply was its predecessor's job, and the client may have reused the request id since.
+            let is_for_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
             let replayed = index <= self.restored
                 || is_inherited && !mutated!(RecoveredTailAnswered)
-                || guard!("reply-to-predecessors-entry", is_of_predecessor)
+                || guard!("reply-to-predecessors-entry", is_for_predecessor)
                     && !mutated!(EarlierIncarnationAnswered);
 
             if record.entry.kind == EntryKind::Settings
@@ -474,7 +457,7 @@ impl Execution {
             );
 
             let body = record.body.clone();
-            if index < log.first() {
+            if is_from_wal {
                 let body_len = body.len();
                 self.from_wal.push_back(WalEntry { index, body_len });
                 self.from_wal_bytes += body_len;
@@ -499,10 +482,11 @@ impl Execution {
                 self.owe_reply(index, &committed.entry.request, bodies, cx);
             }
 
-            let begins_period = self.divergence.begins_period(committed.entry.time);
+            let is_new_period = self.divergence.begins_period(committed.entry.time);
             self.submit(committed, cx.out);
-            // The other members have long since dropped their hashes of replayed entries.
-            if begins_period && !replayed || index == next_hash_at {
+
+            // Periodic hashes of replayed entries are useless, since peers have dropped theirs.
+            if (is_new_period && !replayed) || index == next_hash_at {
                 self.divergence.request_digest(index, cx.out);
             }
         }
@@ -524,6 +508,8 @@ impl Execution {
         true
     }
 
+    /// Records that we must answer the entry at `index`, and tells the applier if NAT requires a
+    /// different reply address.
     #[inline]
     fn owe_reply(
         &mut self,
@@ -589,47 +575,49 @@ impl Execution {
         out.apply(Work::Apply(committed));
     }
 
-    /// Whether entries may be dispatched, which after a panic requires a committed decision to
-    /// skip.
+    /// Restarts a panicked service once a decision to skip the offending entry is committed.
+    /// Returns whether dispatch may continue.
     ///
-    /// Given that decision, this resets the service to a `kept` snapshot or the start of the log,
-    /// or stops the node if neither is possible.
+    /// The service is reset to one of `snapshots` or to the start of the log. If neither is
+    /// possible, the node stops.
     fn may_execute(
         &mut self,
-        kept: impl Iterator<Item = SnapshotInfo>,
+        snapshots: impl Iterator<Item = SnapshotInfo>,
         cx: &mut Context<'_>,
     ) -> bool {
         let raft = cx.raft;
         let log = raft.log();
-        // If the log starts after the entry, a later snapshot has replaced the state.
-        let is_unresolved = |at: &LogIndex| {
-            *at >= log.oldest() && self.revived != Some(SkipDecision::at(*at, raft))
+        // If the log starts after the entry, a later snapshot has already replaced the state.
+        let is_unresolved = |&index: &LogIndex| {
+            index >= log.oldest() && self.revived != Some(SkipDecision::at(index, raft))
         };
-        let Some(at) = self.halted().filter(is_unresolved) else {
+        let Some(halted_at) = self.halted().filter(is_unresolved) else {
             return true;
         };
 
-        // If we've panicked despite the decision, it was on another operation in the bundle.
-        let decision = SkipDecision::at(at, raft);
-        if !raft.committed_settings().skips(at) || self.skipped.get(&at) == Some(&decision.parts) {
+        // If we already skipped these parts, another operation in the bundle caused the panic.
+        let decision = SkipDecision::at(halted_at, raft);
+        if !raft.committed_settings().skips(halted_at)
+            || self.skipped.get(&halted_at) == Some(&decision.parts)
+        {
             return false;
         }
 
-        // The applier reports no progress below its high-water mark, so the window couldn't bound a
-        // replay from the WAL.
+        // All entries after the snapshot must be in memory. The applier reports no progress while
+        // it re-executes entries, so the window couldn't bound a replay from the WAL.
         let snapshot = self
-            .trusted(kept)
-            .filter(|info| info.index < at && info.index + 1 >= log.first())
+            .trusted(snapshots)
+            .filter(|info| info.index < halted_at && info.index + 1 >= log.first())
             .last();
         if snapshot.is_none() && log.first() > 1 {
             guard!("skip-without-earlier-state");
-            cx.out.stop(StopReason::CannotSkip { index: at });
+            cx.out.stop(StopReason::CannotSkip { index: halted_at });
             return false;
         }
 
         tracing::info!(
             node = %self.config.me.node(),
-            skipped = at,
+            skipped = halted_at,
             "restarting the service to skip an entry"
         );
         self.revived = Some(decision);
@@ -643,20 +631,21 @@ impl Execution {
         true
     }
 
-    /// Whether we've skipped everything that the settings at `index` newly skip. If we've executed
-    /// any of it instead, our state differs from the others' and the node stops.
+    /// Checks that we've skipped everything that the settings entry at `index` marks as skipped,
+    /// and returns whether dispatch may continue.
+    ///
+    /// If we've executed any of it instead, our state differs from the others', so the node stops.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
-        let before = log.settings_at(index - 1);
-        let was_skipped = |at: &LogIndex| {
-            before
-                .skip(*at)
-                .and(self.skipped.get(at).copied().unwrap_or_default())
+        let previous = log.settings_at(index - 1);
+        let skipped_parts = |entry_index: LogIndex| {
+            let by_applier = self.skipped.get(&entry_index).copied().unwrap_or_default();
+            previous.skip(entry_index).and(by_applier)
         };
-        let not_skipped = log
-            .settings_at(index)
-            .skipped
+
+        let required = &log.settings_at(index).skipped;
+        let not_skipped = required
             .iter()
-            .find(|(at, parts)| !was_skipped(at).covers(**parts));
+            .find(|&(&entry_index, &parts)| !skipped_parts(entry_index).covers(parts));
         let Some((&executed, _)) = not_skipped else {
             return true;
         };
@@ -666,6 +655,7 @@ impl Execution {
             guard!("skip-of-entry-in-flight");
             return false;
         }
+
         guard!("skip-of-executed-entry");
         out.stop(StopReason::HasExecuted { index: executed });
         false
@@ -702,10 +692,10 @@ impl Execution {
         self.divergence.handle_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
-        let (oldest, newest) = self
-            .installs()
-            .map_or((info.index, info.index), RangeInclusive::into_inner);
-        self.installs = oldest.min(info.index)..=newest.max(info.index);
+        self.installs = match self.installs() {
+            Some(range) => info.index.min(*range.start())..=info.index.max(*range.end()),
+            None => info.index..=info.index,
+        };
         self.installing = Some(info.index);
         self.bundles = Bundles::default();
 
@@ -719,7 +709,8 @@ impl Execution {
         stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
-    /// Records that a snapshot at `index` replaces the log, and returns the previous `restored`.
+    /// Records that a snapshot at `index` replaces the log. Returns the last index that was being
+    /// replayed without replies.
     pub(crate) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
         let restored = self.restored;
         self.restored = restored.min(index);
@@ -727,18 +718,16 @@ impl Execution {
     }
 }
 
-/// Divergence detection and repair.
 impl Execution {
-    /// Filters out the snapshots that may contain a diverged state.
     pub(crate) fn trusted<I: Iterator<Item = SnapshotInfo>>(
         &self,
-        kept: I,
+        snapshots: I,
     ) -> impl Iterator<Item = SnapshotInfo> + use<I> {
         let trusted_from = self.divergence.trusted_from();
-        kept.filter(move |info| !guard!("snapshot-from-before-repair", info.index < trusted_from))
+        snapshots
+            .filter(move |info| !guard!("snapshot-from-before-repair", info.index < trusted_from))
     }
 
-    /// Registers the hashes `stored` before a restart, which the replay must reproduce.
     pub(crate) fn expect_hashes(
         &mut self,
         mut stored: ConfirmedHashes,
@@ -751,8 +740,8 @@ impl Execution {
 
     /// Compares `digest` with the hash stored before the restart, if there is one.
     ///
-    /// If they differ and an operator has accepted that, returns the index that a new snapshot must
-    /// cover so that the next start doesn't find the same difference.
+    /// If they differ and an operator has accepted the mismatch, returns the index that a new
+    /// snapshot must cover to keep it from recurring at the next start.
     pub(crate) fn check_replay(
         &mut self,
         now: Instant,
@@ -793,8 +782,8 @@ impl Execution {
     /// or if we can't compute it.
     pub(crate) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.stops_at.get_or_insert(cx.raft.log().last());
-        let is_sound = self.is_verified() && self.is_sound();
-        if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
+        let can_hash = self.is_verified() && self.is_sound();
+        if !can_hash || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
 
@@ -842,8 +831,8 @@ impl Execution {
         self.divergence.judge(self.repair_min(newest_snapshot), cx)
     }
 
-    /// Returns the lowest index of a snapshot that may replace our state. It must be past
-    /// `newest_snapshot`, because a restart always loads the newest one.
+    /// Returns the lowest index of a snapshot that may replace our state. A restart always loads
+    /// the newest snapshot, so the result exceeds `newest_snapshot`.
     fn repair_min(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
@@ -886,7 +875,7 @@ impl Execution {
     /// fetch.
     pub(crate) fn repair_state(
         &mut self,
-        kept: impl Iterator<Item = SnapshotInfo>,
+        snapshots: impl Iterator<Item = SnapshotInfo>,
         cx: &mut Context<'_>,
     ) -> Option<LogIndex> {
         let raft = cx.raft;
@@ -896,22 +885,22 @@ impl Execution {
         }
 
         let trusted_from = self.divergence.trusted_from();
-        let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
-            if self.divergence.may_repair(cx.now) {
-                return Some(trusted_from);
-            }
-            return None;
+        let Some(info) = snapshots.filter(|info| info.index >= trusted_from).last() else {
+            return self.divergence.may_repair(cx.now).then_some(trusted_from);
         };
 
-        // The version may have changed in the entries that we haven't executed.
-        if !guard!("repair-ahead-of-log", info.index > raft.applicable())
-            && self.can_execute(&raft.log().settings_at(info.index).service, cx.out)
-        {
-            self.divergence.begin_repair(cx.now);
-            // The snapshot also revives a service that has panicked.
-            self.revived = self.halted().map(|at| SkipDecision::at(at, raft));
-            self.install(info, raft.log(), cx.out);
+        if guard!("repair-ahead-of-log", info.index > raft.applicable()) {
+            return None;
         }
+        // The version may have changed in the entries that we haven't executed.
+        if !self.can_execute(&raft.log().settings_at(info.index).service, cx.out) {
+            return None;
+        }
+
+        self.divergence.begin_repair(cx.now);
+        // The snapshot also revives a service that has panicked.
+        self.revived = self.halted().map(|index| SkipDecision::at(index, raft));
+        self.install(info, raft.log(), cx.out);
         None
     }
 
@@ -929,7 +918,6 @@ impl Execution {
     }
 }
 
-/// Returns whether `compatibility` is `Ok`, and stops the node if not.
 fn stop_unless(compatibility: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
     match compatibility {
         Ok(()) => true,

@@ -16,7 +16,6 @@ use crate::storage::hashes::{ConfirmedHashes, Outcome};
 #[derive(Debug)]
 pub(super) struct Replay {
     config: Arc<NodeConfig>,
-    /// Stored hashes that the replay has yet to reach.
     expected: ConfirmedHashes,
     /// Index of the last matching hash or installed snapshot.
     equal_at: LogIndex,
@@ -24,7 +23,6 @@ pub(super) struct Replay {
     is_accepted: bool,
 }
 
-/// The result of comparing a replayed hash with the stored one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
     /// No hash is stored here, an earlier mismatch was accepted, or a quorum had rejected the
@@ -67,8 +65,8 @@ impl Replay {
         })
     }
 
-    /// Whether a remaining hash proves that a quorum executed `index`, and no operator has waived
-    /// it.
+    /// Whether a remaining hash proves that a quorum executed `index`, unless an operator has
+    /// accepted a mismatch there.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_waived = self.is_accepted || self.config.accept_changed_replies == Some(index);
         !is_waived && self.last().is_some_and(|last| last >= index)
@@ -78,48 +76,51 @@ impl Replay {
         self.expected.iter().next_back().map(|(hash, _)| hash.index)
     }
 
-    pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
+    /// Compares a `replayed` hash with the next stored one, and moves past it unless that reveals
+    /// an unaccepted mismatch.
+    pub(super) fn compare(&mut self, replayed: StateHash, out: &mut Outbox) -> Comparison {
         let Some((stored, outcome)) = self.expected.iter().next() else {
             return Comparison::None;
         };
-        if stored.index != own.index {
+        if stored.index != replayed.index {
             return Comparison::None;
         }
-        let comparison = if self.is_accepted {
-            Comparison::None
-        } else if outcome == Outcome::Held {
-            if own.contradicts(&stored) {
-                Comparison::None
-            } else {
-                Comparison::Held
-            }
-        } else if !own.contradicts(&stored) {
-            Comparison::Equal
-        } else {
-            let equal_at = self.equal_at;
-            let index = own.index;
-            // An option left behind in a unit file must not hide the next mismatch.
-            let is_in_range = |at| (equal_at + 1..=index).contains(&at);
-            if !self.config.accept_changed_replies.is_some_and(is_in_range) {
-                guard!("replay-changes-replies");
-                let changed = ChangedReplies::new(equal_at, index, stored.program, own.program);
-                return Comparison::Changed(changed);
-            }
 
-            tracing::warn!(
-                node = %self.config.me.node(), index, equal_at,
-                "the replay of the log gives other results than before; continuing with them, as \
-                 commanded"
-            );
-            self.is_accepted = true;
-            Comparison::Accepted(self.last().unwrap_or(index))
+        let is_equal = !replayed.contradicts(&stored);
+        let comparison = match outcome {
+            _ if self.is_accepted => Comparison::None,
+            Outcome::Held if is_equal => Comparison::Held,
+            Outcome::Held => Comparison::None,
+            _ if is_equal => Comparison::Equal,
+            _ => self.handle_mismatch(&stored, &replayed),
         };
 
-        self.pass(own.index, out);
+        if !matches!(comparison, Comparison::Changed(_)) {
+            self.pass(replayed.index, out);
+        }
         comparison
     }
 
-    /// Accepts mismatches from `index` on.
+    fn handle_mismatch(&mut self, stored: &StateHash, replayed: &StateHash) -> Comparison {
+        let equal_at = self.equal_at;
+        let index = replayed.index;
+        // An option left behind in a unit file must not hide a later mismatch.
+        let is_in_range = |accepted| (equal_at + 1..=index).contains(&accepted);
+        if !self.config.accept_changed_replies.is_some_and(is_in_range) {
+            guard!("replay-changes-replies");
+            let changed = ChangedReplies::new(equal_at, index, stored.program, replayed.program);
+            return Comparison::Changed(changed);
+        }
+
+        tracing::warn!(
+            node = %self.config.me.node(), index, equal_at,
+            "the replay of the log gives other results than before; continuing with them, as \
+             commanded"
+        );
+        self.is_accepted = true;
+        Comparison::Accepted(self.last().unwrap_or(index))
+    }
+
     pub(super) fn accept(&mut self, index: LogIndex, out: &mut Outbox) {
         self.is_accepted = true;
         self.pass(index, out);

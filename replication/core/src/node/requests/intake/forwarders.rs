@@ -1,5 +1,5 @@
-//! Reports to gateways and routers: the group's members, worker registration, and requests that
-//! finished without being executed. The applier reports the executed ones.
+//! Keeps gateways and routers informed of the membership, of workers, and of requests that finished
+//! without being executed. The applier reports the executed ones.
 
 use std::time::Duration;
 
@@ -21,12 +21,9 @@ const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Forwarders {
     addresses: Vec<Address>,
-    /// Finished requests that are still to be reported.
     finished: feedback::Outbox,
     announce_at: Instant,
-    /// Whether this node registers with routers as a worker.
     registers: bool,
-    /// Count of forwarded packets received at the group address, which we report back.
     shared: u64,
 }
 
@@ -48,7 +45,6 @@ impl Forwarders {
         has_changed
     }
 
-    /// Counts a packet received at the group address, if a forwarder sent it.
     pub(crate) fn received_shared(&mut self, from: Address) {
         if self.addresses.contains(&from) {
             self.shared += 1;
@@ -65,7 +61,6 @@ impl Forwarders {
         }
     }
 
-    /// Reports the requests that finished since the last call.
     pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
         if self.finished.has_unsent() {
             let addresses = &self.addresses;
@@ -93,7 +88,7 @@ impl Forwarders {
         members: impl FnOnce() -> Membership,
         out: &mut Outbox,
     ) {
-        if self.next_announcement().is_none_or(|at| now < at) {
+        if self.next_announcement().is_none_or(|due| now < due) {
             return;
         }
 
@@ -105,12 +100,12 @@ impl Forwarders {
 
         // Include learners, which need the bodies too.
         let membership = members();
-        let nodes = membership.members.values().map(|member| NodeAddresses {
-            requests: member.addresses.requests,
-            group_requests: member
-                .addresses
-                .group_requests
-                .unwrap_or(member.addresses.requests),
+        let nodes = membership.members.values().map(|member| {
+            let addresses = &member.addresses;
+            NodeAddresses {
+                requests: addresses.requests,
+                group_requests: addresses.group_requests.unwrap_or(addresses.requests),
+            }
         });
         let cluster = if cluster.is_complete() {
             cluster
@@ -128,11 +123,8 @@ impl Forwarders {
     }
 
     fn register(&self, is_leaving: bool, outbox: &mut Outbox) {
-        send_to_all(
-            &self.addresses,
-            &self.finished.registration(is_leaving),
-            outbox,
-        );
+        let packet = self.finished.registration(is_leaving);
+        send_to_all(&self.addresses, &packet, outbox);
     }
 }
 

@@ -40,29 +40,20 @@ use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 pub(crate) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
-    /// See [`crate::service::Machine::classifier`].
     classify: fn(u32, &[u8]) -> Class,
-    /// The service version in the log's latest settings.
     version: u32,
-    /// The maximum request size in the log's latest settings, in bytes.
     request_max: usize,
-    /// The cluster whose requests we accept. Until our full id is known, it comes from the latest
-    /// settings, committed or not.
     serves: ClusterId,
     forwarders: Forwarders,
     quota: QuotaGate,
-    /// The socket for requests sent to the whole group.
     shared: SocketQueue,
-    /// The socket for requests sent to this node alone.
     own: SocketQueue,
 }
 
 /// Separates real queueing in a socket from time that the reading thread spent waiting for a CPU.
 #[derive(Clone, Copy, Debug)]
 struct SocketQueue {
-    /// When the last datagram was read.
     read: Instant,
-    /// When the last datagram counts as having been queued.
     queued: Instant,
 }
 
@@ -74,23 +65,21 @@ impl SocketQueue {
         }
     }
 
-    /// Records a read, and returns the time from which to measure the datagram's queueing delay.
-    ///
-    /// If it `arrived` after the previous read, we had drained the socket, so delays count from
-    /// `now` at the earliest.
-    fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
-        self.queued = if arrived > self.read {
+    /// Records that a datagram was read, and returns the time from which to measure its queueing
+    /// delay.
+    fn read(&mut self, now: Instant, arrived_at: Instant) -> Instant {
+        // If the datagram arrived after our previous read, it only waited for us to wake up.
+        self.queued = if arrived_at > self.read {
             now
         } else {
-            self.queued.max(arrived)
+            self.queued.max(arrived_at)
         };
         self.read = now;
         self.queued
     }
 }
 
-/// One operation or a bundle. It's expensive to copy, so handlers borrow it and take the body if
-/// they need to keep it.
+/// One operation or a bundle. Handlers borrow it, because it's expensive to move.
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
     pub(crate) arrival: Arrival,
@@ -99,7 +88,6 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Creates a request that didn't come directly from its client, such as a fetched one.
     pub(crate) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
         Self {
             arrival: Arrival::at(now),
@@ -115,19 +103,16 @@ impl ClientRequest {
 
 #[derive(Debug)]
 pub(crate) struct Admission {
-    /// Whether this is the first copy we've seen.
     pub(crate) is_new: bool,
     /// Set if the request was added to the unordered set, which includes duplicate reads that must
     /// be executed again.
     pub(crate) queued: Option<Queued>,
 }
 
-/// A validated client message.
 #[derive(Debug)]
 pub(crate) enum Incoming {
     /// A request that needs a log entry.
     Request(Via, ClientRequest),
-    /// See docs/internals/protocol/normal-case.md#direct-reads.
     DirectRead(ClientRequest),
     /// A keep-alive or the end of a session.
     SessionUpdate {
@@ -177,37 +162,34 @@ impl Intake {
         &self.server
     }
 
-    /// Adopts the cluster id and the latest `settings`. All nodes need the same size limit, or some
-    /// would reject requests that are in the log.
+    /// Adopts the cluster id and the latest `settings`, committed or not.
     pub(crate) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
         self.quota.set_setting(settings.quota);
 
-        let serves = if cluster.is_complete() {
+        // Until our full id is known, use the one in the settings.
+        let cluster = if cluster.is_complete() {
             cluster
         } else {
             settings.cluster
         };
-        if serves != self.serves {
-            self.serves = serves;
-            let id = if serves.is_complete() { serves.0 } else { 0 };
+        if cluster != self.serves {
+            self.serves = cluster;
+            let id = if cluster.is_complete() { cluster.0 } else { 0 };
             self.server.set_cluster(id);
         }
 
+        // All nodes need the same limit, or some would reject requests that are in the log.
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
             self.server.set_request_max(settings.request_max);
         }
     }
 
-    /// Handles a datagram that reached the socket at `arrived`, and returns the message it
-    /// completes.
-    ///
-    /// Invalid requests are counted and dropped. Admin requests go straight to the driver, and
-    /// pulls for the rest of a large reply to the applier.
+    /// Handles a client's datagram, and returns the message that it completes, if any.
     pub(crate) fn handle_packet(
         &mut self,
-        arrived: Instant,
+        arrived_at: Instant,
         via: Via,
         from: Address,
         packet: &[u8],
@@ -215,26 +197,28 @@ impl Intake {
         cx: &mut Context<'_>,
     ) -> Option<Incoming> {
         let now = cx.now;
-        let queued = if via == Via::Group {
+        let queued_at = if via == Via::Group {
             self.forwarders.received_shared(from);
-            self.shared.read(now, arrived)
+            self.shared.read(now, arrived_at)
         } else {
             // A unicast copy bypasses the shared socket's queue, so its short wait must not suggest
             // that the queue has drained.
-            let shared_queued = if self.shared.read == now {
+            let shared_queued_at = if self.shared.read == now {
                 self.shared.queued
             } else {
                 now
             };
-            self.own.read(now, arrived).min(shared_queued)
+            self.own.read(now, arrived_at).min(shared_queued_at)
         };
 
         let mut datagram = Datagram::parse(packet);
         match self
             .server
-            .handle_datagram(arrived, via, from, &mut datagram)?
+            .handle_datagram(arrived_at, via, from, &mut datagram)?
         {
-            ServerEvent::Request(request) => self.validate(request, arrived, queued, bodies, cx),
+            ServerEvent::Request(request) => {
+                self.validate(request, arrived_at, queued_at, bodies, cx)
+            }
             ServerEvent::Handshake {
                 from,
                 rid,
@@ -267,17 +251,16 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Validates a request and determines its kind. Returns `None` if it was rejected or fully
-    /// handled.
+    /// Validates a request and determines its kind.
     ///
-    /// `arrived` is when its last packet reached the socket. Its queueing delay counts from
-    /// `queued`.
+    /// Returns `None` if the request is invalid or already handled: admin requests go straight to
+    /// the driver, and pulls for the rest of a large reply to the applier.
     #[inline]
     fn validate(
         &mut self,
         request: IncomingRequest<'_>,
-        arrived: Instant,
-        queued: Instant,
+        arrived_at: Instant,
+        queued_at: Instant,
         bodies: &Bodies,
         cx: &mut Context<'_>,
     ) -> Option<Incoming> {
@@ -312,6 +295,7 @@ impl Intake {
         }
 
         let mut head = RequestHead::new(from, rid, extensions);
+        // A session request that names an entry asks for more of that entry's reply.
         if let (Some(_), Some(index)) = (session, extensions.entry_index) {
             if let Some(pull) = Pull::parse(&request.body) {
                 cx.out.apply(Work::Pull {
@@ -330,7 +314,7 @@ impl Intake {
             return None;
         }
 
-        let arrival = arrival_of(&request, arrived, queued, cx);
+        let arrival = arrival_of(&request, arrived_at, queued_at, cx);
         if !head.updates_session() && self.is_direct_read(&head, &request) {
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
@@ -375,32 +359,32 @@ impl Intake {
     }
 
     /// Whether a request is a read from a session that may bypass the log.
-    ///
-    /// With `Fixed`, the client has chosen this node. With `LoadBalanced`, it leaves the choice to
-    /// the group. The log is then the faster path in memory, but a durable cluster would sync every
-    /// disk, so its leader answers directly.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
-        let is_allowed = match request.policy {
+        let policy_allows = match request.policy {
+            // The client has chosen this node.
             Policy::Fixed => true,
+            // The log is faster in memory, but in a durable cluster it would sync every disk.
             Policy::LoadBalanced => self.config.durable,
             Policy::Replicated | Policy::ReplicatedNoSideEffects => false,
         };
         let session = request.extensions.session;
-        is_allowed
+        let is_eligible = policy_allows
             && self.config.mode != Mode::Unreplicated
             && session.is_some_and(|session| session.client != 0)
-            && request.extensions.forwarded.is_none()
-            && (!guard!(
-                "write-sent-as-direct-read",
-                !self.is_read(head, &request.body)
-            ) || mutated!(PolicyBelieved))
+            && request.extensions.forwarded.is_none();
+        if !is_eligible {
+            return false;
+        }
+
+        let is_write = !self.is_read(head, &request.body);
+        !guard!("write-sent-as-direct-read", is_write) || mutated!(PolicyBelieved)
     }
 
-    /// Whether the service classifies all of the request's operations as reads.
     pub(crate) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
         self.classify(head, body).reads.count_ones() == u32::from(head.operations())
     }
 
+    /// Runs the service's classifier on each operation of a request, catching panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> Classes {
         let classify_one = |body, position: u32| match catch(|| (self.classify)(self.version, body))
@@ -418,13 +402,13 @@ impl Intake {
         match head.bundling {
             // The node that received the bundle from its client has validated it.
             Bundling::Bundle { count, .. } => {
-                let mut all = Classes::default();
+                let mut classes = Classes::default();
                 for (item, position) in Items::new(body, count).zip(0..u32::BITS) {
-                    let one = classify_one(&body[item.body], position);
-                    all.reads |= one.reads;
-                    all.panicked |= one.panicked;
+                    let operation = classify_one(&body[item.body], position);
+                    classes.reads |= operation.reads;
+                    classes.panicked |= operation.panicked;
                 }
-                all
+                classes
             }
             _ if head.opens_session() => Classes::default(),
             _ => classify_one(body, 0),
@@ -439,15 +423,14 @@ impl Intake {
             return 0;
         }
 
-        let denied = |body| {
-            u32::from(catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true))
-        };
+        let is_denied =
+            |body| catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true);
         match head.items(body) {
             Some(items) => items
                 .zip(0..u32::BITS)
-                .map(|(item, position)| denied(&body[item.body]) << position)
+                .map(|(item, position)| u32::from(is_denied(&body[item.body])) << position)
                 .sum(),
-            None => denied(body),
+            None => u32::from(is_denied(body)),
         }
     }
 
@@ -459,7 +442,6 @@ impl Intake {
         &mut self.quota
     }
 
-    /// Classifies a request and builds its log entry.
     #[inline(always)]
     pub(crate) fn entry_for(
         &self,
@@ -474,6 +456,7 @@ impl Intake {
             EntryKind::Request
         };
 
+        // These are bit masks over the operations. Reads are exempt from the quota.
         let Classes { reads, panicked } = self.classify(head, body);
         let over_quota = if self.quota.is_exceeded() {
             self.denied_over_quota(head, body) & !(reads | panicked)
@@ -512,13 +495,13 @@ impl Intake {
     fn handle_too_long(&mut self, request: &TooLongRequest<'_>, cx: &mut Context<'_>) {
         cx.counters().requests_refused_too_long += 1;
 
-        // Normally only the leader answers. It may be deaf to clients though, so we also answer
-        // unicast copies.
+        // Normally only the leader answers, but it may be deaf, so we also answer unicast copies.
         let is_for_me = request.via == Via::Unicast && request.extensions.session.is_some();
-        let answers = cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me;
-        // A bundle's operations may fit individually, and the client unbundles them after a few
-        // timeouts.
-        if request.extensions.bundle.is_none() && answers {
+        let should_answer =
+            cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me;
+        // Ignore a bundle, since its operations may fit individually. The client unbundles them
+        // after a few timeouts.
+        if request.extensions.bundle.is_none() && should_answer {
             let head = RequestHead::new(request.from, request.rid, request.extensions);
             self.refuse_too_long(&head, cx);
         }
@@ -533,12 +516,10 @@ impl Intake {
         self.server.take_misdirected()
     }
 
-    /// Sets whether this node acknowledges [handshakes](Incoming::Handshake).
     pub(crate) fn set_acknowledging(&mut self, acknowledges: bool) {
         self.server.set_acknowledging(acknowledges);
     }
 
-    /// Acknowledges a [handshake](Incoming::Handshake).
     pub(crate) fn acknowledge(&mut self, to: Address, rid: u16, extensions: &Extensions) {
         self.server.acknowledge(to, rid, extensions);
     }
@@ -601,12 +582,11 @@ impl Intake {
     }
 }
 
-/// Admission, retransmissions and rejections.
 impl Intake {
     /// Adds a request to the unordered set, unless it's a duplicate.
     ///
-    /// Only the leader answers a duplicate of a logged request, and only if the client's deadline
-    /// hasn't passed and the entry is `applied`. Until then, the original reply is still to come.
+    /// The leader answers a duplicate of an `applied` entry if the client is still waiting. Before
+    /// the entry is applied, the original reply is still to come.
     #[inline]
     pub(crate) fn admit(
         &mut self,
@@ -621,10 +601,10 @@ impl Intake {
             Known::No => true,
             Known::Copy => false,
             Known::Logged(index) => {
-                let is_awaited = cx.raft.is_leader()
+                let should_answer = cx.raft.is_leader()
                     && cx.now < arrival.deadline
                     && !guard!("leader-answers-unapplied-copy", index > applied);
-                is_awaited && self.answer_again(request, index, cx)
+                should_answer && self.answer_again(request, index, cx)
             }
         };
         if !must_order {
@@ -662,10 +642,11 @@ impl Intake {
         queued
     }
 
-    /// Returns the index of a unicast session request that this follower has already applied.
+    /// Returns the log index of a session request, if we are a follower and have already applied
+    /// it.
     ///
-    /// Clients fall back to unicast after two timeouts, when they may be unable to reach the
-    /// leader, so the follower answers the retransmission itself.
+    /// The follower then answers a unicast retransmission itself, because clients only fall back to
+    /// unicast after two timeouts and may be unable to reach the leader.
     pub(crate) fn applied_as_follower(
         head: &RequestHead,
         raft: &Consensus,
@@ -700,6 +681,7 @@ impl Intake {
             (EntryKind::SessionOpen, Some(nonce)) => {
                 cx.counters().requests_answered_from_cache += 1;
 
+                // The index of the opening entry is the session's client id.
                 let session = Session {
                     client: index,
                     seq: nonce.seq,
@@ -752,8 +734,8 @@ impl Intake {
         }
     }
 
-    /// Rejects an oversized request, telling a session client the limit. A DROP is safe for a
-    /// sessionless one, because every node rejects the request.
+    /// Rejects an oversized request. A session client is told the limit. A sessionless one gets a
+    /// DROP, which is safe here because every node rejects the request.
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
@@ -774,9 +756,7 @@ impl Intake {
     }
 }
 
-/// Gateways and routers.
 impl Intake {
-    /// Sets the gateway and router addresses, for this node and its applier.
     pub(crate) fn set_forwarders(&mut self, addresses: Vec<Address>, out: &mut Outbox) {
         if self.forwarders.set_addresses(&addresses) {
             self.server.set_forwarders(&addresses);
@@ -793,36 +773,38 @@ impl Intake {
     }
 }
 
-/// Validates a bundle. See docs/internals/protocol/bundles.md.
-///
-/// Bundles must not be forwarded, because gateways and routers count each request as one operation.
+/// Whether a bundle is well-formed. See docs/internals/protocol/bundles.md.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
-    let is_operation =
-        |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
-    // A client's seq window keeps it below this distance.
-    let is_near =
-        |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
+    let Some(session) = head.session else {
+        return false;
+    };
 
-    head.session
-        .is_some_and(|session| is_operation(session) && is_near(session))
-        && request.extensions.forwarded.is_none()
+    let is_operation = session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
+    let is_within_window = session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
+    // Gateways and routers count each request as one operation, so they can't carry bundles.
+    let is_forwarded = request.extensions.forwarded.is_some();
+
+    is_operation
+        && is_within_window
+        && !is_forwarded
         && request.body.len() <= usize::from(u16::MAX)
         && head.items(&request.body).is_some()
 }
 
-/// No group assigns numbers this large, and arithmetic on them could overflow. The nonce that opens
-/// a session may be anything.
+/// Whether a session's numbers are larger than any group assigns, and could overflow in arithmetic.
 #[inline]
 fn is_out_of_range(session: Session) -> bool {
-    session.client != 0 && session.client.max(session.seq).max(session.first_unacked) >= NUMBER_MAX
+    // A request to open a session has client id 0 and an arbitrary nonce.
+    let largest = session.client.max(session.seq).max(session.first_unacked);
+    session.client != 0 && largest >= NUMBER_MAX
 }
 
 /// Reads a request's deadline and counts the congestion that its client reports.
 #[inline]
 fn arrival_of(
     request: &IncomingRequest<'_>,
-    arrived: Instant,
-    queued: Instant,
+    arrived_at: Instant,
+    queued_at: Instant,
     cx: &mut Context<'_>,
 ) -> Arrival {
     let timing = request.extensions.timing;
@@ -838,8 +820,8 @@ fn arrival_of(
 
     Arrival {
         began: request.began,
-        queued,
-        deadline: timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left()),
+        queued: queued_at,
+        deadline: timing.map_or(Instant::FAR_FUTURE, |timing| arrived_at + timing.left()),
         is_link_full: pressure.in_network,
     }
 }
@@ -862,7 +844,6 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
     server
 }
 
-/// Replies to a session client, adding the committed membership's epoch.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
     let extensions = Extensions {

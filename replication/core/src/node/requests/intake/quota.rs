@@ -3,7 +3,7 @@
 use crate::log::quota::Quota;
 use crate::storage::DiskSpace;
 
-/// Enforces the quota while this node leads.
+/// Enforces the quota on the leader.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaGate {
     /// The latest setting in the log, which applies to the next entry.
@@ -47,7 +47,8 @@ impl QuotaGate {
 
     #[inline]
     pub(super) fn is_exceeded(&self) -> bool {
-        // A large restored cluster must not reject writes just before it derives its default.
+        // A large restored cluster may exceed the initial quota until it has derived its default
+        // from the disk size, and must not reject writes in the meantime.
         let awaits_default = || {
             self.setting == Quota::default()
                 && self.disk.is_some_and(|disk| self.used <= disk.quota())
