@@ -92,7 +92,7 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
 #[test]
 fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     let mut s = Scenario::cluster(3)
-        .with(|config| config.node.limits.plain.newer_max = 16)
+        .with(|config| config.node.limits.sessionless.newer_max = 16)
         .registers();
     let leader = s.elect();
     for round in 1..=3 {

@@ -207,7 +207,7 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
 #[test]
 fn a_dead_leader_is_replaced_after_silence_alone() {
     let mut s = Scenario::cluster(3)
-        .with(|config| config.ends.never = 1.0)
+        .with(|config| config.exit_detection.never = 1.0)
         .clients_send_once()
         .registers();
     let [old, _, _] = s.cast();

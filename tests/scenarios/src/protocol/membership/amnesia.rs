@@ -58,7 +58,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
 
         s.node_mut(forgets).kill();
         if let Some(copy) = copy {
-            s.disk_mut(forgets).put_back(copy);
+            s.disk_mut(forgets).roll_back(copy);
         }
         s.network_mut().isolate(forgets, &[]);
         // The new leader's last messages must not reach the next process.
@@ -104,7 +104,7 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     s.node_mut(forgets).start();
     s.run_for(100 * MS);
     s.node_mut(forgets).kill();
-    s.disk_mut(forgets).put_back(copy);
+    s.disk_mut(forgets).roll_back(copy);
 
     // Only the aggregator hears the stale store, and no other follower gets the entry.
     s.lose("*").from(forgets).not_to(Party::Aggregator(0));
@@ -138,7 +138,7 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
 
     s.node_mut(forgets).kill();
     if let Some(copy) = copy {
-        s.disk_mut(forgets).put_back(copy);
+        s.disk_mut(forgets).roll_back(copy);
     }
     (s, forgets)
 }

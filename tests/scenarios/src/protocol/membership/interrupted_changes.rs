@@ -39,7 +39,7 @@ fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
             }
 
             start_if_down(&mut s, leader);
-            s.host_mut(leader).spare();
+            s.host_mut(leader).disarm_faults();
             settle(&mut s);
             s.client(0).end(5);
             assert_eq!(s.get(1), 6, "{outputs}");

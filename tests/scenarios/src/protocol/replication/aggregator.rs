@@ -553,7 +553,7 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
         (arm, commit + 1, peer_address(f)),
     ] {
         let member = |node| MemberId::new(NodeId(node), Incarnation(1));
-        let members = vec![Figures {
+        let members = vec![MemberProgress {
             id: member(f),
             matched,
             applied: 0,

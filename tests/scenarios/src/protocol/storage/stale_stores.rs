@@ -40,7 +40,7 @@ fn a_node_with_a_stale_store_joins_as_a_new_member() {
     s.converge();
 
     s.node_mut(other).kill();
-    s.disk_mut(other).put_back(copy);
+    s.disk_mut(other).roll_back(copy);
     s.node_mut(other).start();
     s.until("the node stops", |world| {
         matches!(
@@ -121,7 +121,7 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     for id in s.running() {
         s.node_mut(id).kill();
     }
-    s.disk_mut(forgets).put_back(copy);
+    s.disk_mut(forgets).roll_back(copy);
     (s, forgets, absent)
 }
 
@@ -387,7 +387,7 @@ fn a_stale_store_hears_members_that_have_restarted_since() {
 
     s.node_mut(forgets).kill();
     assert_eq!(s.add(1, 1), 2);
-    s.disk_mut(forgets).put_back(copy);
+    s.disk_mut(forgets).roll_back(copy);
     s.node_mut(forgets).start();
     s.until("the stale store is abandoned", |world| {
         matches!(
@@ -434,7 +434,7 @@ fn a_node_with_a_stale_store_elects_no_leader() {
     assert_eq!(s.add(1, 1), 2);
 
     s.node_mut(forgets).kill();
-    s.disk_mut(forgets).put_back(copy);
+    s.disk_mut(forgets).roll_back(copy);
     s.node_mut(forgets).start();
     s.run_for(5 * MS);
 
@@ -460,7 +460,7 @@ fn a_node_with_a_stale_store_inherits_no_votes() {
 
     s.until("a pre-vote for n1 is in flight", |_| votes.hits() > 0);
     s.node_mut(1).kill();
-    s.disk_mut(1).put_back(copy);
+    s.disk_mut(1).roll_back(copy);
     s.node_mut(1).start();
 
     let asked = s.lose("vote").from(1);
@@ -496,7 +496,7 @@ fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
         s.node_mut(id).kill();
     }
     s.stop(&appends);
-    s.disk_mut(forgets).put_back(copy);
+    s.disk_mut(forgets).roll_back(copy);
     s.node_mut(witness).start();
     s.node_mut(forgets).start();
     s.run_for(2 * SECOND);
@@ -525,7 +525,7 @@ fn after_a_power_failure_an_operator_decides() {
 
     for (id, copy) in copies {
         s.node_mut(id).kill();
-        s.disk_mut(id).put_back(copy);
+        s.disk_mut(id).roll_back(copy);
     }
     for id in all {
         s.node_mut(id).start();
