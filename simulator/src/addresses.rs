@@ -30,12 +30,13 @@ pub fn aggregator_address() -> Address {
 /// Multicast group for internal messages. The world does the fan-out itself.
 pub(crate) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
 
+const CLIENTS_PER_SUBNET: usize = 250;
+
 /// The address of client `number`.
 pub fn client_address(number: usize) -> Address {
-    Address::v4(
-        Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8),
-        5000,
-    )
+    let subnet = (number / CLIENTS_PER_SUBNET) as u8;
+    let host = (number % CLIENTS_PER_SUBNET + 1) as u8;
+    Address::v4(Ipv4Addr::new(10, 1, subnet, host), 5000)
 }
 
 /// The address of the gateway or router.
@@ -61,12 +62,10 @@ pub(crate) fn after_moves(address: Address, moves: u8) -> Address {
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
-/// The index of a node's host.
 pub(crate) fn slot(id: u16) -> usize {
     usize::from(id - 1)
 }
 
-/// The first incarnation of node `id`.
 pub(crate) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
@@ -75,17 +74,22 @@ pub(crate) fn first_membership(nodes: u16) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
+/// Finds the party that uses `address`. Nodes are at `10.0.<moves>.<id>`, and clients at
+/// `10.1.<subnet>.<host>`.
 pub(crate) fn party(address: Address, hosts: u16, clients: usize) -> Party {
-    let [a, b, c, d] = octets(address);
-    match (a, b) {
-        (10, 2) if address == aggregator_address() => Party::Aggregator(0),
-        (10, 3) if address == gateway_address() => Party::Gateway,
-        (10, 0) if (1..=hosts).contains(&u16::from(d)) => Party::Node(u16::from(d)),
-        // A bit flip can produce an address that no client uses.
-        (10, 1) if d > 0 => match usize::from(c) * 250 + usize::from(d) - 1 {
-            number if number < clients => Party::Client(number),
-            _ => Party::Raw,
-        },
+    match octets(address) {
+        [10, 2, ..] if address == aggregator_address() => Party::Aggregator(0),
+        [10, 3, ..] if address == gateway_address() => Party::Gateway,
+        [10, 0, _, id] if (1..=hosts).contains(&u16::from(id)) => Party::Node(u16::from(id)),
+        [10, 1, subnet, host] if host > 0 => {
+            let number = usize::from(subnet) * CLIENTS_PER_SUBNET + usize::from(host) - 1;
+            // A bit flip can produce an address that no client uses.
+            if number < clients {
+                Party::Client(number)
+            } else {
+                Party::Raw
+            }
+        }
         _ => Party::Raw,
     }
 }

@@ -14,12 +14,10 @@ pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
         .and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
     parsed.into_iter().flat_map(|(header, payload)| {
         let items = Items::of_packet(&header, payload);
-        let unbundled = match items {
-            Some(_) => None,
-            None => Some((header, payload)),
-        };
+        let unbundled = items.is_none().then_some((header, payload));
 
         let bundled = items.into_iter().flatten().map(move |item| {
+            // The bundle's header holds the seq of its first operation.
             let session = header.extensions.session.map(|first| Session {
                 seq: first.seq + u64::from(item.offset),
                 ..first

@@ -361,13 +361,11 @@ impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
     }
 }
 
-/// The operations on one part of a service.
 struct PartHistory<M: Model> {
     history: History<M::Op, M::Ret>,
     log_order: Vec<Logged>,
 }
 
-/// An operation whose position in the log is known.
 struct Logged {
     index: u64,
     is_read: bool,
@@ -375,6 +373,8 @@ struct Logged {
 }
 
 /// Partitions the history with `split`, and checks that each part is linearizable under `M`.
+///
+/// `indices` holds each operation's log index, if known. The checker tries the log's order first.
 fn compare<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],
     indices: &[Option<u64>],
@@ -395,6 +395,7 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
             history: History::default(),
             log_order: Vec::new(),
         });
+
         let ticket = history.call(operation.client as u64, operation.call, op);
         match &operation.end {
             Some((at, Outcome::Ok(reply))) => match convert(reply) {
@@ -416,7 +417,8 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
             });
         }
     }
-    let mut undecided = Verdict::Clean;
+
+    let mut overall = Verdict::Clean;
     for (
         part,
         PartHistory {
@@ -429,6 +431,7 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
         // same index stay in call order.
         log_order.sort_by_key(|logged| (logged.index, logged.is_read));
         let order: Vec<_> = log_order.into_iter().map(|logged| logged.ticket).collect();
+
         let verdict = linearizability::check_in_order::<M>(&history, &order, budget).verdict;
         match verdict {
             Linearizability::Linearizable => {}
@@ -439,11 +442,11 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                 });
             }
             Linearizability::Undecided(_) => {
-                undecided = Verdict::Undecided(format!("part {part:?}: {verdict}"))
+                overall = Verdict::Undecided(format!("part {part:?}: {verdict}"))
             }
         }
     }
-    undecided
+    overall
 }
 
 #[cfg(test)]

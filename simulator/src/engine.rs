@@ -17,8 +17,8 @@ use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
-/// Sentinel length. For a value it marks a deleted key; for a key it means that the value lists the
-/// tables to retain.
+/// A length that encodes an absent key or value. A change without a value deletes its key, and one
+/// without a key is a checkpoint whose value lists the tables to retain.
 const NONE: u32 = u32::MAX;
 
 /// Fails the next lookup or scrub on one disk, like a bad sector. Scans never fail, because the
@@ -27,8 +27,8 @@ const NONE: u32 = u32::MAX;
 pub(crate) struct ReadFault(Arc<AtomicBool>);
 
 impl ReadFault {
-    pub(crate) fn set(&self, fails: bool) {
-        self.0.store(fails, Ordering::Relaxed);
+    pub(crate) fn set(&self, should_fail: bool) {
+        self.0.store(should_fail, Ordering::Relaxed);
     }
 
     fn check(&self) -> Result<(), StorageError> {
@@ -70,7 +70,6 @@ struct ChangeLog {
     header: LogHeader,
 }
 
-/// The length and checksum of the committed changes.
 #[derive(Clone, Copy, Debug)]
 struct LogHeader {
     len: u64,
@@ -94,7 +93,6 @@ struct Contents {
 }
 
 impl Contents {
-    /// Rebuilds the tables from their encoded changes.
     fn replay(mut changes: Bytes, fault: &ReadFault) -> Result<Self, StorageError> {
         let mut rows = MemoryVersion::default();
         let mut has_checkpoint = false;
@@ -107,6 +105,7 @@ impl Contents {
                 continue;
             }
 
+            // A change without a key is a checkpoint, which lists the tables to retain.
             let ids = value.unwrap_or_default();
             let tables = ids.chunks(size_of::<TableId>()).map(|mut id| TableSize {
                 id: id.get_u64(),
@@ -126,6 +125,7 @@ impl Contents {
 }
 
 impl SimulatedEngine {
+    /// Reads the change log at `path`, verifies its checksum and replays it into memory.
     fn open(files: &Files, path: &Path, fault: &ReadFault) -> Result<Self, StorageError> {
         let read = || {
             let file = files.open(path, Access::Write)?;
@@ -135,6 +135,7 @@ impl SimulatedEngine {
             file.read_exact_at(&mut bytes, 0).map(|()| (file, bytes))
         };
         let (file, mut bytes) = read().map_err(io_error)?;
+        // A file that nothing was committed to has no header yet.
         bytes.resize(bytes.len().max(HEADER_LEN), 0);
 
         let mut changes = Bytes::from(bytes);
@@ -202,6 +203,8 @@ impl Engine for SimulatedEngine {
 
         let ChangeLog { file, header } = &mut *self.log();
         let bytes = batch.encoded.len() as u64;
+        // A batch is a checkpoint unless it's part of a snapshot import, which fills a new file
+        // over several commits.
         let is_checkpoint = had_checkpoint || (batch.contents.has_checkpoint && header.len == 0);
         if is_checkpoint {
             self.check_checkpoint_space(bytes)?;
@@ -215,6 +218,7 @@ impl Engine for SimulatedEngine {
             len: header.len + bytes,
             checksum: hasher.finalize(),
         };
+        // Sync the changes first, so that the header never covers data that isn't durable.
         let append = || {
             file.write_all_at(&batch.encoded, HEADER_LEN as u64 + header.len)?;
             file.sync_data()?;
@@ -280,9 +284,9 @@ struct Changes {
     last: Option<(TableId, Vec<u8>)>,
 }
 
-fn encode(to: &mut Vec<u8>, table: TableId, parts: [Option<&[u8]>; 2]) {
+fn encode(to: &mut Vec<u8>, table: TableId, key_and_value: [Option<&[u8]>; 2]) {
     to.put_u64(table);
-    for part in parts {
+    for part in key_and_value {
         to.put_u32(part.map_or(NONE, |part| part.len() as u32));
         to.put_slice(part.unwrap_or_default());
     }

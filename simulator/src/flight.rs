@@ -126,6 +126,7 @@ pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
     Message::parse(&body).ok()
 }
 
+/// Builds the [`Flight`] for a plaintext packet, naming its kind from the header.
 pub(crate) fn describe<'a>(
     at: Instant,
     from: Party,
@@ -166,6 +167,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
     if !view.is_first() {
         return "fragment";
     }
+    // The second byte of an internal message is the code of its kind.
     let Some(code) = view.payload().get(1) else {
         return "fragment";
     };
@@ -178,6 +180,8 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
 
 /// Splits an encoded internal message into datagrams, for tests that forge messages.
 pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
+    const DATAGRAM_MAX: usize = 1472;
+
     let extensions = Extensions::default();
     let head = MessageHead {
         kind: MessageType::RaftMessage,
@@ -186,5 +190,5 @@ pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
         extensions,
     };
     // A message that can't be encoded produces no datagrams.
-    head.packets(body, 1472).unwrap_or_default()
+    head.packets(body, DATAGRAM_MAX).unwrap_or_default()
 }

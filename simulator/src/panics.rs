@@ -12,6 +12,7 @@ thread_local! {
 /// Runs `f`, returning the message and source location if it panics. Calls may be nested.
 pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
+    // Panics outside `catch` still go to the previous hook.
     HOOK.call_once(|| {
         let previous = take_hook();
         set_hook(Box::new(move |info| {
@@ -34,7 +35,6 @@ pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     result.map_err(|_| caught)
 }
 
-/// The last panic seen by this thread's innermost [`catch`].
 pub(crate) fn last() -> String {
     CAUGHT.with_borrow(Clone::clone).unwrap_or_default()
 }

@@ -32,8 +32,8 @@ const UDP: u8 = 17;
 pub fn pcap(recording: &Recording) -> Vec<u8> {
     let mut file = Vec::new();
     file.extend(MAGIC.to_le_bytes());
-    for part in VERSION {
-        file.extend(part.to_le_bytes());
+    for number in VERSION {
+        file.extend(number.to_le_bytes());
     }
     // The time zone and accuracy are always 0.
     for word in [0, 0, SNAPLEN, LINKTYPE_RAW] {
@@ -74,6 +74,7 @@ fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identifi
     let nanos = datagram.sent.as_nanos() % 1_000_000_000;
     let len = packet.len() as u32;
 
+    // The length appears twice: as captured, and as sent.
     for word in [seconds as u32, nanos as u32, len, len] {
         file.extend(word.to_le_bytes());
     }
@@ -90,16 +91,18 @@ fn ip_packet(
     let udp_len = (UDP_LEN + payload.len()) as u16;
     let mut packet = Vec::with_capacity(IP_LEN + usize::from(udp_len));
 
+    // IPv4 header: version 4 with a length of 5 words, and no type of service.
     packet.extend([0x45, 0]);
     packet.extend((IP_LEN as u16 + udp_len).to_be_bytes());
     packet.extend(identification.to_be_bytes());
-    // Don't fragment, TTL 64.
+    // Don't fragment, TTL 64, and a placeholder for the checksum.
     packet.extend([0x40, 0, 64, UDP, 0, 0]);
     packet.extend(&source.ipv6().octets()[12..]);
     packet.extend(&destination.ipv6().octets()[12..]);
-    let sum = checksum(&packet);
-    packet[10..12].copy_from_slice(&sum.to_be_bytes());
+    let ip_checksum = checksum(&packet);
+    packet[10..12].copy_from_slice(&ip_checksum.to_be_bytes());
 
+    // UDP header, again with a placeholder for the checksum.
     for word in [source.port(), destination.port(), udp_len, 0] {
         packet.extend(word.to_be_bytes());
     }
@@ -111,11 +114,11 @@ fn ip_packet(
     covered.extend(udp_len.to_be_bytes());
     covered.extend(&packet[IP_LEN..]);
     // Zero is reserved for "no checksum".
-    let sum = match checksum(&covered) {
+    let udp_checksum = match checksum(&covered) {
         0 => u16::MAX,
         sum => sum,
     };
-    packet[IP_LEN + 6..IP_LEN + 8].copy_from_slice(&sum.to_be_bytes());
+    packet[IP_LEN + 6..IP_LEN + 8].copy_from_slice(&udp_checksum.to_be_bytes());
     packet
 }
 
@@ -123,8 +126,10 @@ fn ip_packet(
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes
         .chunks(2)
-        .map(|pair| u64::from(pair[0]) << 8 | u64::from(pair.get(1).copied().unwrap_or(0)));
-    let mut sum: u64 = words.sum();
+        .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
+    let mut sum: u64 = words.map(u64::from).sum();
+
+    // Fold the carries back in.
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

@@ -6,25 +6,22 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::{ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-/// Accessors for an applier's service, supplied by the [`BuildInfo`](crate::world::BuildInfo) because
+/// Accessors for an applier's service, supplied by the [`Program`](crate::world::Program) because
 /// only it knows the service's type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
     /// Drains the recorded calls, or returns `None` if the service doesn't record them.
     pub(crate) take_calls: fn(&Applier) -> Option<Vec<RecordedCall>>,
-    /// Whether a fault has corrupted the service's state.
     pub(crate) is_damaged: fn(&Applier) -> bool,
 }
 
 impl Probe {
-    /// For a service that records nothing and is never corrupted.
     pub(crate) const NONE: Self = Self {
         take_calls: |_| None,
         is_damaged: |_| false,
     };
 }
 
-/// A call executed by one replica, with its result.
 pub(crate) struct RecordedCall {
     pub(crate) call: Call,
     pub(crate) done: CallOutput,
@@ -36,7 +33,6 @@ pub(crate) struct RecordedCall {
     pub(crate) expiry: Option<Instant>,
 }
 
-/// A call into the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Call {
     pub(crate) action: Action,
@@ -78,7 +74,6 @@ impl Action {
     }
 }
 
-/// The result of a [`Call`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CallOutput {
     pub(crate) answer: CallResult,

@@ -36,10 +36,9 @@ impl Request {
 
     /// Decodes a request, ignoring trailing bytes so that tests can pad it to any size.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let word = |at: usize| {
-            Some(u64::from_be_bytes(
-                bytes.get(at * 8..at * 8 + 8)?.try_into().ok()?,
-            ))
+        let word = |index: usize| {
+            let word = bytes.get(index * 8..(index + 1) * 8)?;
+            Some(u64::from_be_bytes(word.try_into().ok()?))
         };
         Some(match word(0)? {
             0 => Self::Get(word(1)?),
@@ -91,11 +90,10 @@ impl Registers {
     }
 
     fn set(&mut self, key: u64, value: u64) {
-        let old = self.values.insert(key, value);
-        self.hash = self
-            .hash
-            .wrapping_sub(old.map_or(0, |old| pair_hash(key, old)))
-            .wrapping_add(pair_hash(key, value));
+        if let Some(old) = self.values.insert(key, value) {
+            self.hash = self.hash.wrapping_sub(pair_hash(key, old));
+        }
+        self.hash = self.hash.wrapping_add(pair_hash(key, value));
     }
 }
 
@@ -121,20 +119,20 @@ impl StateMachine for Registers {
         | Request::Cas(key, ..)
         | Request::Add(key, _)) = request;
 
-        let before = self.value(key);
+        let previous = self.value(key);
         match request {
             Request::Set(_, value) => self.set(key, value),
-            Request::Cas(_, old, new) if before == old => self.set(key, new),
-            Request::Add(_, amount) => self.set(key, before.wrapping_add(amount)),
+            Request::Cas(_, old, new) if previous == old => self.set(key, new),
+            Request::Add(_, amount) => self.set(key, previous.wrapping_add(amount)),
             Request::Get(_) | Request::Cas(..) => {}
         }
 
-        let answer = if matches!(request, Request::Add(..)) {
+        let result = if matches!(request, Request::Add(..)) {
             self.value(key)
         } else {
-            before
+            previous
         };
-        reply.write(&answer.to_be_bytes());
+        reply.write(&result.to_be_bytes());
     }
 
     fn query(&self, request: &Bytes, _context: &QueryContext, reply: &mut Reply) {
@@ -142,8 +140,10 @@ impl StateMachine for Registers {
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
 
-            let padding = ((key >> 32) as usize)
-                .saturating_sub(8)
+            // The key's upper half selects the length of the reply.
+            let reply_len = (key >> 32) as usize;
+            let padding = reply_len
+                .saturating_sub(size_of::<u64>())
                 .min(reply.remaining());
             reply.write(&vec![0; padding]);
         }
@@ -171,9 +171,11 @@ impl StateMachine for Registers {
             )
             .into());
         }
+
         *self = Self::default();
         for entry in entries {
-            let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| entry[at + i]));
+            let word =
+                |offset: usize| u64::from_be_bytes(std::array::from_fn(|i| entry[offset + i]));
             self.set(word(0), word(8));
         }
         Ok(())

@@ -11,7 +11,6 @@ pub struct Schedule<E> {
     /// Holds slot numbers rather than events, because a heap moves its elements a lot.
     due: BinaryHeap<Reverse<Due>>,
     events: Vec<Option<E>>,
-    /// Unused slots in `events`.
     free: Vec<u32>,
     added: u64,
 }
@@ -79,14 +78,14 @@ impl<E> Schedule<E> {
 
     /// Reschedules the selected events to no later than `latest`.
     pub fn bring_forward(&mut self, latest: Instant, is_selected: impl Fn(&E) -> bool) {
-        let mut all = std::mem::take(&mut self.due).into_vec();
-        for Reverse(due) in &mut all {
+        let mut pending = std::mem::take(&mut self.due).into_vec();
+        for Reverse(due) in &mut pending {
             let event = self.events[due.slot as usize].as_ref();
             if event.is_some_and(&is_selected) {
                 due.at = due.at.min(latest);
             }
         }
-        self.due = all.into();
+        self.due = pending.into();
     }
 
     /// Number of pending events.

@@ -9,10 +9,10 @@ use rand::rngs::SmallRng;
 /// Derives the stream identified by `name` and `number`.
 pub fn stream(seed: u64, name: &str, number: u64) -> SmallRng {
     // FNV-1a plus a finalizer, so that similar names and numbers give unrelated streams.
-    let name = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+    let name_hash = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
-    SmallRng::seed_from_u64(scramble(scramble(seed ^ name).wrapping_add(number)))
+    SmallRng::seed_from_u64(scramble(scramble(seed ^ name_hash).wrapping_add(number)))
 }
 
 /// A bijection in which every output bit depends on every input bit.

@@ -83,8 +83,8 @@ impl Twin {
 
     /// Expects the twin to send the same `packets` as the original.
     ///
-    /// Leave out packets sent for a pull: a pull follows a reply, which the twin may not have sent
-    /// yet.
+    /// Leave out packets sent in response to a pull, because the twin may not have sent the reply
+    /// that prompted the pull yet.
     pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
             for single in bundles::packets(packet.clone()) {
@@ -99,10 +99,7 @@ impl Twin {
     }
 
     /// Queues work that the original has executed, with the state digest it produced, if any. Pass
-    /// its packets to `expect` first.
-    ///
-    /// # Errors
-    /// If the twin has diverged on this or earlier work.
+    /// its packets to `expect` first. Fails if the twin has diverged so far.
     pub fn follow(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
         self.backlog.push_back(work);
@@ -130,11 +127,8 @@ impl Twin {
         self.expected.early.take().unwrap_or_default()
     }
 
-    /// Finishes all work and compares the whole state, or only the packets sent if the twin's
-    /// service has panicked.
-    ///
-    /// # Errors
-    /// The first difference found.
+    /// Finishes all work and fails on the first difference from the original. Compares the whole
+    /// state, or only the packets sent if the twin's service has panicked.
     pub fn catch_up(&mut self, original: &Applier) -> Result {
         self.advance(1.0);
 
@@ -168,16 +162,18 @@ impl Twin {
         self.expected.verdict(self.workers)
     }
 
-    /// Installs the original's state. Call this after [`catch_up`](Self::catch_up).
-    ///
-    /// # Panics
-    /// If the service can't restore its own snapshot.
+    /// Replaces the twin's state with a snapshot of the original's. Call this after
+    /// [`catch_up`](Self::catch_up).
     pub fn install(&mut self, original: &Applier) {
         self.applier
             .restore(&mut &original.snapshot()[..])
             .expect("a frozen state can be restored");
     }
 
+    /// Works through the backlog, finishing running jobs at random.
+    ///
+    /// Whenever the applier has to wait, a job finishes with `finish_probability` and otherwise
+    /// this returns, so 1.0 completes all work.
     fn advance(&mut self, finish_probability: f64) {
         loop {
             let progressed = self.step().unwrap_or_else(|panic| {
@@ -189,6 +185,8 @@ impl Twin {
             });
             self.compare_results();
 
+            // Jobs rarely finish while the scheduler is busy, so that several are in flight
+            // together.
             let probability = if progressed {
                 self.finish_probability / 8.0
             } else {
@@ -209,11 +207,12 @@ impl Twin {
     }
 
     fn compare_results(&mut self) {
-        if let Some(found) = self.applier.take_digest()
-            && self.expected.digests.pop_front() != Some(found)
-        {
-            self.expected
-                .differs(format!("its hash differs after entry {}", found.index));
+        if let Some(digest) = self.applier.take_digest() {
+            let original_digest = self.expected.digests.pop_front();
+            if original_digest != Some(digest) {
+                self.expected
+                    .differs(format!("its hash differs after entry {}", digest.index));
+            }
         }
 
         self.applier.take_executed_reads();
@@ -233,7 +232,8 @@ impl Twin {
             .complete(job, &mut |to, packet| self.expected.sent(to, packet));
     }
 
-    /// Returns whether the scheduler or applier made progress.
+    /// Gives the applier its next piece of work, or steps its scheduler if it can't take any.
+    /// Returns whether that made progress.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
         let send = &mut |to, packet| self.expected.sent(to, packet);
         self.applier.look_ahead(&self.backlog);
@@ -251,6 +251,7 @@ impl Twin {
                     self.backlog.push_front(operation);
                 }
             }
+            // Replies to pulls aren't compared, so discard them.
             (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
             (_, None) => match self.applier.step(send)? {
@@ -270,15 +271,17 @@ impl Expected {
         }
     }
 
+    /// Crosses a packet that the twin sent off the list of the original's packets.
     fn sent_single(&mut self, to: Address, packet: Bytes) {
         let key = (to, packet.clone());
-        match self.packets.remove(&key) {
-            None => match &mut self.early {
-                Some(early) => early.push(packet),
-                None => self.differs(format!("only it sends {packet:?} to {to}")),
-            },
-            Some(1) => {}
-            Some(count) => _ = self.packets.insert(key, count - 1),
+        if let Some(count) = self.packets.remove(&key) {
+            if count > 1 {
+                self.packets.insert(key, count - 1);
+            }
+        } else if let Some(early) = &mut self.early {
+            early.push(packet);
+        } else {
+            self.differs(format!("only it sends {packet:?} to {to}"));
         }
     }
 

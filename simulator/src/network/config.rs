@@ -1,5 +1,3 @@
-//! Network configuration.
-
 use std::fmt;
 use std::time::Duration;
 

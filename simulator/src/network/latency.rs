@@ -88,10 +88,14 @@ fn scaled(duration: Duration, factor: f64, max: Duration) -> Duration {
 
 /// Approximates a standard normal sample by summing twelve uniform 16-bit numbers.
 fn normal(rng: &mut SmallRng) -> f64 {
-    let sum: u64 = [rng.random::<u64>(), rng.random(), rng.random()]
-        .into_iter()
-        .map(|word| (0..4).map(|at| word >> (16 * at) & 0xffff).sum::<u64>())
-        .sum();
+    let mut sum = 0;
+    for _ in 0..3 {
+        // Each random word supplies four of the numbers.
+        let word: u64 = rng.random();
+        for shift in [0, 16, 32, 48] {
+            sum += (word >> shift) & 0xffff;
+        }
+    }
     // The mean of a uniform 16-bit number is 32767.5.
     (sum as f64 - 12.0 * 32_767.5) / 65_536.0
 }
@@ -100,13 +104,16 @@ fn normal(rng: &mut SmallRng) -> f64 {
 /// quickly, and squaring the result repeatedly.
 fn exp(x: f64) -> f64 {
     const HALVINGS: i32 = 6;
+    // e^x = (e^(x / 2^n))^(2^n)
     let x = x.clamp(-40.0, 40.0) / f64::from(1 << HALVINGS);
+
     let mut term = 1.0;
     let mut sum = 1.0;
     for n in 1..=14 {
         term *= x / f64::from(n);
         sum += term;
     }
+
     (0..HALVINGS).fold(sum, |power, _| power * power)
 }
 

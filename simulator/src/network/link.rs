@@ -6,7 +6,6 @@ use r2p2::Instant;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Link {
-    /// When the queue will have drained.
     idle_at: Instant,
 }
 
@@ -20,12 +19,12 @@ impl Link {
         bandwidth: u64,
         queue_max: usize,
     ) -> Option<Instant> {
-        let done = self.idle_at.max(now) + transmission_time(len, bandwidth);
-        if done.since(now) > transmission_time(queue_max, bandwidth) {
+        let done_at = self.idle_at.max(now) + transmission_time(len, bandwidth);
+        if done_at.since(now) > transmission_time(queue_max, bandwidth) {
             return None;
         }
-        self.idle_at = done;
-        Some(done)
+        self.idle_at = done_at;
+        Some(done_at)
     }
 }
 

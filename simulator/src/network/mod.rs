@@ -34,9 +34,7 @@ use crate::streams::stream;
 pub struct Network {
     config: NetworkConfig,
     randomness: Randomness,
-    /// Host-to-switch links.
     up: Vec<Link>,
-    /// Switch-to-host links.
     down: Vec<Link>,
     /// Extra one-way delay between each host and the switch.
     distances: Vec<Duration>,
@@ -114,13 +112,13 @@ impl Network {
         self.up[from].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
-    /// Carries a datagram that left at `departed` to one receiver. `None` is an external host,
-    /// whose traffic isn't kept in order.
+    /// Decides whether and when a datagram sent at `departed` reaches one receiver. A host of
+    /// `None` is external, and its traffic isn't kept in order.
     ///
     /// The random values depend only on the configuration and the number of earlier calls.
     pub fn cross(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Crossing {
         let lost = happens(&mut self.randomness.loss, self.config.loss);
-        let copied = happens(&mut self.randomness.copies, self.config.duplicate);
+        let is_duplicated = happens(&mut self.randomness.copies, self.config.duplicate);
 
         let distance = |host: Option<usize>| match host {
             Some(host) if from != to => self.distances[host],
@@ -129,7 +127,7 @@ impl Network {
         let departed = departed + distance(from) + distance(to);
 
         let at = self.arrival(departed, from, to);
-        let copy_at = if copied {
+        let copy_at = if is_duplicated {
             Some(departed + self.config.latency.sample(&mut self.randomness.copies))
         } else {
             None
@@ -153,6 +151,8 @@ impl Network {
         self.down[to].enqueue(now, len, bandwidth, self.config.queue_max)
     }
 
+    /// Samples a datagram's arrival time, keeping it behind earlier ones on its route if so
+    /// configured.
     fn arrival(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Instant {
         let mut at = departed + self.delay();
         if self.config.in_order

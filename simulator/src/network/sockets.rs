@@ -1,5 +1,3 @@
-//! The bounded receive buffers of a host's sockets.
-
 use std::collections::VecDeque;
 
 /// One of a host's sockets.
@@ -34,7 +32,6 @@ struct Queue<D> {
 #[derive(Clone, Debug)]
 struct Queued<D> {
     datagram: D,
-    /// Includes [`OVERHEAD`].
     bytes: usize,
 }
 
@@ -60,10 +57,8 @@ impl<D> Default for Sockets<D> {
 }
 
 impl<D> Sockets<D> {
-    /// Queues a datagram, charging `len` plus 256 bytes against `bytes_max`.
-    ///
-    /// # Errors
-    /// Returns the datagram if the socket is full.
+    /// Queues a datagram, charging `len` plus 256 bytes against `bytes_max`, or returns it if the
+    /// socket is full.
     pub fn push(
         &mut self,
         socket: Socket,

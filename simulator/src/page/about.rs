@@ -1,5 +1,3 @@
-//! The page's heading.
-
 use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report};
 

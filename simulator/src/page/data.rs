@@ -28,18 +28,20 @@ const FATES: [&str; 6] = [
     "in flight",
 ];
 
+/// Builds the JSON document that the page's script renders.
 pub(super) fn of(recording: &Recording, about: &About) -> Value {
     let parties = parties(recording);
-    let places: BTreeMap<Party, usize> = parties
+    let columns: BTreeMap<Party, usize> = parties
         .iter()
         .enumerate()
-        .map(|(place, party)| (*party, place))
+        .map(|(column, party)| (*party, column))
         .collect();
 
     let mut moments: Vec<Value> = recording
         .moments()
-        .map(|moment| moment_value(moment, &places))
+        .map(|moment| moment_value(moment, &columns))
         .collect();
+    // A failed run that recorded no violation shows its verdict as a final event.
     let mut violation = recording
         .moments()
         .position(|moment| moment.what == EventKind::Violated);
@@ -61,15 +63,14 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         };
     }
 
-    let left_out = recording.evicted();
-    let last = recording
+    let evicted = recording.evicted();
+    let last_event_at = recording
         .datagrams()
         .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent))
         .chain(recording.moments().map(|moment| moment.at))
         .max()
         .unwrap_or(recording.end);
-    let violation =
-        violation.map(|moment| json!({ "at": moments[moment]["at"], "moment": moment }));
+    let violation = violation.map(|index| json!({ "at": moments[index]["at"], "moment": index }));
     json!({
         "title": about.title,
         "what": if is_clean { about.options.join(" · ") } else { about.verdict_text.clone() },
@@ -79,20 +80,20 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         "verdict": { "name": about.verdict, "text": about.verdict_text },
         "violation": violation,
         "end": recording.end.as_nanos(),
-        "lastAt": last.as_nanos(),
+        "lastAt": last_event_at.as_nanos(),
         "leftOut": {
-    "datagrams": left_out.datagrams,
-    "moments": left_out.moments,
-    "operations": left_out.operations,
+    "datagrams": evicted.datagrams,
+    "moments": evicted.moments,
+    "operations": evicted.operations,
         },
         "nodes": recording.nodes,
         "processes": parties.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "fates": FATES,
-        "operations": operations(recording, &places),
+        "operations": operations(recording, &columns),
         "moments": moments,
         // The bulky fields go last, so that the rest is easy to read in an editor.
         "kinds": kinds(recording).keys().collect::<Vec<_>>(),
-        "datagrams": datagrams(recording, &places),
+        "datagrams": datagrams(recording, &columns),
         "texts": summaries(recording).distinct,
     })
 }
@@ -109,16 +110,17 @@ fn parties(recording: &Recording) -> Vec<Party> {
         .chain((0..recording.clients).map(Party::Client))
         .chain(aggregators)
         .collect();
-    if recording
+    let has_gateway = recording
         .datagrams()
-        .any(|datagram| datagram.to == Party::Gateway)
-    {
+        .any(|datagram| datagram.to == Party::Gateway);
+    if has_gateway {
         parties.push(Party::Gateway);
     }
-    if recording
+
+    let has_raw_traffic = recording
         .datagrams()
-        .any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw)
-    {
+        .any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw);
+    if has_raw_traffic {
         parties.push(Party::Raw);
     }
     parties
@@ -136,7 +138,6 @@ fn kinds(recording: &Recording) -> BTreeMap<&'static str, usize> {
     kinds
 }
 
-/// Interned datagram descriptions.
 struct Summaries {
     distinct: Vec<String>,
     /// For each datagram, an index into `distinct`.
@@ -144,11 +145,11 @@ struct Summaries {
 }
 
 fn summaries(recording: &Recording) -> Summaries {
-    let mut known: BTreeMap<String, usize> = BTreeMap::new();
+    let mut index_by_text: BTreeMap<String, usize> = BTreeMap::new();
     let mut distinct = Vec::new();
     let mut indices = Vec::new();
     for datagram in recording.datagrams() {
-        let index = known
+        let index = index_by_text
             .entry(recording.summary(datagram))
             .or_insert_with_key(|text| {
                 distinct.push(text.clone());
@@ -159,10 +160,10 @@ fn summaries(recording: &Recording) -> Summaries {
     Summaries { distinct, indices }
 }
 
-fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
+fn datagrams(recording: &Recording, party_columns: &BTreeMap<Party, usize>) -> Value {
     let kinds = kinds(recording);
     let column =
-        |of: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(of).collect::<Vec<_>>();
+        |field: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(field).collect::<Vec<_>>();
     let fate = |datagram: &Datagram| FATES.iter().position(|name| *name == datagram.fate.name());
 
     json!({
@@ -170,8 +171,8 @@ fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
         "sent": column(&|datagram| json!(datagram.sent.as_nanos())),
         // -1 for datagrams in flight.
         "at": column(&|datagram| datagram.fate.at().map_or(json!(-1), |at| json!(at.as_nanos()))),
-        "from": column(&|datagram| json!(places[&datagram.from])),
-        "to": column(&|datagram| json!(places[&datagram.to])),
+        "from": column(&|datagram| json!(party_columns[&datagram.from])),
+        "to": column(&|datagram| json!(party_columns[&datagram.to])),
         "kind": column(&|datagram| json!(kinds[datagram.kind])),
         "fate": column(&|datagram| json!(fate(datagram))),
         "len": column(&|datagram| json!(datagram.packet.len())),
@@ -182,7 +183,7 @@ fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
     })
 }
 
-fn moment_value(moment: &Moment, places: &BTreeMap<Party, usize>) -> Value {
+fn moment_value(moment: &Moment, columns: &BTreeMap<Party, usize>) -> Value {
     let mut value = json!({
         "at": moment.at.as_nanos(),
         "what": moment.what.to_string(),
@@ -215,11 +216,11 @@ fn moment_value(moment: &Moment, places: &BTreeMap<Party, usize>) -> Value {
     };
 
     value["kind"] = json!(kind);
-    value["process"] = json!(node.and_then(|id| places.get(&Party::Node(id))));
+    value["process"] = json!(node.and_then(|id| columns.get(&Party::Node(id))));
     value
 }
 
-fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Value> {
+fn operations(recording: &Recording, columns: &BTreeMap<Party, usize>) -> Vec<Value> {
     let keys = keys(recording);
     recording
         .operations()
@@ -239,7 +240,7 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
 
             json!({
                 "number": number,
-                "process": places[&Party::Client(*client)],
+                "process": columns[&Party::Client(*client)],
                 "ticket": ticket.0,
                 "kind": if *class == Class::Read { "read" } else { "write" },
                 "call": call.as_nanos(),
@@ -255,7 +256,6 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
         .collect()
 }
 
-/// The first transmission of an operation in a session.
 struct SentRequest<'a> {
     at: Instant,
     body: &'a [u8],
@@ -263,8 +263,8 @@ struct SentRequest<'a> {
     seq: u64,
 }
 
-/// Labels each operation with the session and seq of the client's first unclaimed request with the
-/// same body. The label is empty if there is none, or if the client is sessionless.
+/// Finds the session and seq of each operation, by matching it to the client's first unclaimed
+/// request with the same body. Returns a label for each, which is empty if nothing matches.
 fn keys(recording: &Recording) -> Vec<String> {
     let mut unclaimed = requests_by_client(recording);
     recording
@@ -273,9 +273,10 @@ fn keys(recording: &Recording) -> Vec<String> {
             let Some(requests) = unclaimed.get_mut(&operation.client) else {
                 return String::new();
             };
-            let Some(position) = requests.iter().position(|request| {
+            let carries_operation = |request: &SentRequest<'_>| {
                 request.at >= operation.call && operation.body.starts_with(request.body)
-            }) else {
+            };
+            let Some(position) = requests.iter().position(carries_operation) else {
                 return String::new();
             };
 
@@ -285,6 +286,7 @@ fn keys(recording: &Recording) -> Vec<String> {
         .collect()
 }
 
+/// Collects the first transmission of each operation that was sent in a session.
 fn requests_by_client(recording: &Recording) -> BTreeMap<usize, Vec<SentRequest<'_>>> {
     let mut by_client: BTreeMap<usize, Vec<SentRequest<'_>>> = BTreeMap::new();
     for datagram in recording.datagrams() {

@@ -1,16 +1,10 @@
 //! Renders a recorded run as an HTML space-time diagram, with one column per process and time
 //! running downwards.
 //!
-//! The page is self-contained, so it can be opened from disk or attached to a report, and will
-//! still work years later. The view and filters are kept in the URL fragment
-//! (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so they can be shared as a link. Only
-//! the visible part is rendered, which keeps large runs responsive.
-//!
-//! | File | Contents |
-//! |---|---|
-//! | `page.html`, `page.css` | layout and style |
-//! | `script/` | drawing, filters and details |
-//! | `data.rs` | the recording as JSON, for the script |
+//! The page is self-contained, so it can be opened from disk or attached to a report. The view and
+//! filters are kept in the URL fragment (`#t=10ms..20ms&kind=append,vote&from=n1&text=commit`), so
+//! they can be shared as a link. Only the visible part is rendered, which keeps large runs
+//! responsive.
 
 mod about;
 mod data;
@@ -55,7 +49,7 @@ fn fill(template: &str, values: &[(&str, &str)]) -> String {
     {
         let (_, value) = values
             .iter()
-            .find(|(known, _)| *known == name)
+            .find(|(key, _)| *key == name)
             .expect("every name in the template has a value");
         page.push_str(before);
         page.push_str(value);

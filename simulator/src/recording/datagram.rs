@@ -1,5 +1,3 @@
-//! A recorded datagram.
-
 use bytes::Bytes;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};

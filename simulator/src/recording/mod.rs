@@ -135,7 +135,7 @@ impl Recording {
     }
 
     /// Records a datagram sent to one receiver. Ids must be consecutive.
-    pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [Address; 2], how: Sent) {
+    pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [Address; 2], effects: Sent) {
         debug_assert!(
             self.datagrams.back().is_none_or(|last| last.id + 1 == id),
             "datagram ids must be consecutive, because they serve as indices"
@@ -155,8 +155,8 @@ impl Recording {
             via: flight.via,
             kind: flight.what,
             packet: flight.packet.clone(),
-            corrupted: how.corrupted,
-            copy_of: how.copy_of,
+            corrupted: effects.corrupted,
+            copy_of: effects.copy_of,
             fate: Fate::InFlight,
         });
     }
@@ -193,8 +193,8 @@ impl Recording {
         self.datagrams.get_mut(index)
     }
 
-    /// Tries to merge a blocked pair into a simultaneous `Blocked` event, so that a whole partition
-    /// shows up as one event.
+    /// Adds a blocked pair to the previous event if that is a simultaneous `Blocked`, so that a
+    /// whole partition shows up as one event. Returns whether the pair was merged.
     fn merge_blocked(&mut self, at: Instant, from: Party, to: Party) -> bool {
         const LISTED_MAX: usize = 60;
 
@@ -278,20 +278,22 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Returns whether the oldest record was evicted.
+/// Makes space for one more record, and returns whether that evicted the oldest one.
 fn evict_if_full<T>(records: &mut VecDeque<T>, max: usize) -> bool {
-    records.len() >= max.max(1) && records.pop_front().is_some()
+    if records.len() < max.max(1) {
+        return false;
+    }
+    records.pop_front().is_some()
 }
 
-/// The fallback description of a body: its first bytes in hex.
 fn hexadecimal(bytes: &[u8]) -> String {
-    const SHOWN: usize = 16;
+    const BYTES_SHOWN: usize = 16;
     let mut text: String = bytes
         .iter()
-        .take(SHOWN)
+        .take(BYTES_SHOWN)
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    if bytes.len() > SHOWN {
+    if bytes.len() > BYTES_SHOWN {
         text.push('…');
     }
     text

@@ -1,5 +1,3 @@
-//! A recorded operation.
-
 use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::client::{Class, Completion, NotExecuted, Outcome, Ticket};

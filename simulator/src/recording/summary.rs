@@ -1,5 +1,3 @@
-//! One-line descriptions of datagrams.
-
 use std::fmt::Write;
 
 use bytes::Bytes;
@@ -64,6 +62,7 @@ pub fn summary(
 }
 
 fn request_summary(header: &Header, body: &[u8], describe: fn(&[u8]) -> String) -> String {
+    // Session control messages are marked by a client id or seq of 0.
     match header.extensions.session {
         _ if header.extensions.admin => "admin".to_owned(),
         Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
@@ -120,7 +119,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Append(append) => {
             let prev = append.prev;
             let last = append.last();
-            let what = match append.entries.0.len() {
+            let entries = match append.entries.0.len() {
                 0 => "no entries".to_owned(),
                 1 => format!("entry {last}"),
                 _ => format!("entries {}–{last}", prev + 1),
@@ -128,7 +127,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             let arm = arm_suffix(append.arm);
             let prev_term = append.prev_term;
             let commit = append.commit;
-            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{arm}")
+            format!("term {term}: {entries} after {prev} of term {prev_term}, commit {commit}{arm}")
         }
         Message::AppendAck(ack) => acknowledgement(term, ack),
         Message::Heartbeat(heartbeat) => format!(
@@ -339,10 +338,10 @@ fn identity(identity: Digest) -> String {
 }
 
 fn list(items: impl Iterator<Item = String>) -> String {
-    const SHOWN: usize = 4;
+    const ITEMS_SHOWN: usize = 4;
     let items: Vec<String> = items.collect();
-    match items.len().checked_sub(SHOWN) {
+    match items.len().checked_sub(ITEMS_SHOWN) {
         None | Some(0) => items.join(", "),
-        Some(more) => format!("{} and {more} more", items[..SHOWN].join(", ")),
+        Some(more) => format!("{} and {more} more", items[..ITEMS_SHOWN].join(", ")),
     }
 }

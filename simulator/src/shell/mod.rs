@@ -25,21 +25,18 @@ use crate::swarm::{Case, Report, Verdict};
 /// run.
 const REPLAY: &str = "HOVERCRAFT_REPLAY";
 
-/// Time budget for shrinking a failure.
 const SHRINK_TIME: Duration = Duration::from_secs(60);
 
-/// Run budget for shrinking a failure.
 const SHRINK_RUNS: u64 = 2_000;
 
 /// As many datagrams as a browser can still render smoothly.
 const DATAGRAMS_MAX: usize = 50_000;
 
-/// How many trailing events a replay prints.
 const EVENTS_SHOWN: usize = 30;
 
 /// Executes `count` runs, or the one in [`REPLAY`], and panics on failure.
 #[track_caller]
-pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
+pub(crate) fn assert_clean(simulation: &Simulation, swarm_seed: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY) {
         let case = simulation
             .parse(&text)
@@ -47,15 +44,15 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
-    } else if let Some(failure) = find(simulation, swarm, count) {
+    } else if let Some(failure) = find(simulation, swarm_seed, count) {
         panic!("{failure}");
     }
 }
 
-/// Executes `count` runs derived from the seed `swarm`, and shrinks the first failure.
-pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
+/// Executes `count` runs derived from the seed `swarm_seed`, and shrinks the first failure.
+pub(crate) fn find(simulation: &Simulation, swarm_seed: u64, count: u64) -> Option<Failure> {
     let exercised = Mutex::default();
-    let Some((number, report)) = first_failure(simulation, swarm, count, &exercised) else {
+    let Some((number, report)) = first_failure(simulation, swarm_seed, count, &exercised) else {
         let exercised = exercised
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner);
@@ -106,7 +103,6 @@ pub struct Failure {
     pub shrunk: Shrunk,
     /// The HTML diagram of the shrunk run, if it could be written.
     pub page: Option<PathBuf>,
-    /// Replays the shrunk run.
     command: String,
 }
 
@@ -144,7 +140,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Omits the category of a safety violation, which a service's author doesn't need.
+/// Describes a verdict without the category of a safety violation, which a service's author doesn't
+/// need.
 fn reason(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Safety(violation) => violation.to_string(),
@@ -165,44 +162,44 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
 /// Executes up to `count` runs in parallel, and returns the lowest-numbered failure.
 fn first_failure(
     simulation: &Simulation,
-    swarm: u64,
+    swarm_seed: u64,
     count: u64,
     exercised: &Mutex<Exercised>,
 ) -> Option<(u64, Report)> {
-    let next = AtomicU64::new(0);
+    let next_run = AtomicU64::new(0);
     // Lowered on failure, so that later runs are skipped.
-    let end = AtomicU64::new(count);
-    let found = Mutex::new(None::<(u64, Report)>);
+    let run_limit = AtomicU64::new(count);
+    let failure = Mutex::new(None::<(u64, Report)>);
+
+    let worker = || loop {
+        let number = next_run.fetch_add(1, Ordering::Relaxed);
+        if number >= run_limit.load(Ordering::Relaxed) {
+            return;
+        }
+
+        let report = simulation.run(&Case::of(simulation.seed_of(swarm_seed, number)));
+        exercised
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .merge(&report.exercised);
+        if !report.has_failed() {
+            continue;
+        }
+
+        run_limit.fetch_min(number, Ordering::Relaxed);
+        let mut failure = failure.lock().unwrap_or_else(PoisonError::into_inner);
+        if failure.as_ref().is_none_or(|(first, _)| number < *first) {
+            *failure = Some((number, report));
+        }
+    };
 
     std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= end.load(Ordering::Relaxed) {
-                        return;
-                    }
-
-                    let report = simulation.run(&Case::of(simulation.seed_of(swarm, number)));
-                    exercised
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .merge(&report.exercised);
-                    if !report.has_failed() {
-                        continue;
-                    }
-
-                    end.fetch_min(number, Ordering::Relaxed);
-                    let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
-                    if found.as_ref().is_none_or(|(first, _)| number < *first) {
-                        *found = Some((number, report));
-                    }
-                }
-            });
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        for _ in 0..threads {
+            scope.spawn(worker);
         }
     });
-
-    found.into_inner().unwrap_or_else(PoisonError::into_inner)
+    failure.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Replays one run with verbose output, and returns its failure message, if any.
@@ -214,16 +211,13 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     );
 
     println!("{}\n\nlast events:", simulation.describe(&case));
-    for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
+    let first_shown = report.recent.len().saturating_sub(EVENTS_SHOWN);
+    for event in &report.recent[first_shown..] {
         println!("{event}");
     }
     if let Some(recording) = recording {
-        let about = About::of(
-            simulation,
-            &case,
-            &report,
-            replay_command(simulation, &case),
-        );
+        let command = replay_command(simulation, &case);
+        let about = About::of(simulation, &case, &report, command);
         if let Some(path) = save(&page(&recording, &about)) {
             println!("diagram: {}", path.display());
         }
@@ -239,6 +233,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     Some(text)
 }
 
+/// Repeats a failed run with recording enabled, and returns the path of its saved diagram.
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(
@@ -252,8 +247,8 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
     save(&page(&recording, &about))
 }
 
-/// Saves `html` in Cargo's target directory, falling back to the temporary directory.
 fn save(html: &str) -> Option<PathBuf> {
+    // Test binaries are in `<target>/<profile>/deps`.
     let binary = std::env::current_exe().ok();
     let target = binary.as_deref().and_then(|binary| {
         let directory = binary

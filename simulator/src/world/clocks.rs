@@ -1,5 +1,3 @@
-//! Clock faults.
-
 use std::time::Duration;
 
 use hovercraft_multicast::aggregator::Aggregator;

@@ -1,5 +1,3 @@
-//! Operations on the whole cluster.
-
 use hovercraft_admin::start::Startup;
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::applier::Applier;
@@ -45,10 +43,7 @@ impl<'a> ClusterMut<'a> {
         }
     }
 
-    /// Runs a command on the leader.
-    ///
-    /// # Errors
-    /// The command's error, or [`CommandError::NotLeader`] if there is no leader.
+    /// Runs a command on the leader, or fails with [`CommandError::NotLeader`] if there is none.
     pub fn command<T>(
         &mut self,
         command: impl FnOnce(&mut Node, Instant) -> Result<T, CommandError>,
@@ -63,25 +58,22 @@ impl<'a> ClusterMut<'a> {
     /// Asks the leader to admit the host's next incarnation, and starts it once admitted.
     ///
     /// The host must be idle, or run a process without state. Call this until it returns the new
-    /// member's id. No datagrams are sent, so a script controls the timing of each step; a real
-    /// node applies by itself (see [`NodeMut::start_with`]).
-    ///
-    /// # Errors
-    /// See [`CommandError`].
+    /// member's id. Unlike [`NodeMut::start_with`], this sends no datagrams, so a script controls
+    /// the timing of each step.
     pub fn admit(&mut self, id: u16, promote: bool) -> Result<Option<MemberId>, CommandError> {
         let host = &self.nodes[id];
-        let last = host.member().map_or(Incarnation(0), MemberId::incarnation);
+        let last_incarnation = host.member().map_or(Incarnation(0), MemberId::incarnation);
         let announced = Applicant::announced(NodeId(id), host.addresses(), !promote);
         let applicant = Applicant {
             boot_id: host.next_boot_id(&self.cx.config),
-            after: last,
+            after: last_incarnation,
             ..announced
         };
         let Some(me) = self.command(|node, now| node.admit(now, &applicant))? else {
             return Ok(None);
         };
 
-        // An operator could ask any node; we ask the leader.
+        // Wait until the membership with the new member is committed.
         let Some(leader) = self.nodes.leading_node() else {
             return Ok(None);
         };
@@ -108,17 +100,11 @@ impl<'a> ClusterMut<'a> {
     }
 
     /// Asks the leader to remove a node. Call this until the node has left the membership.
-    ///
-    /// # Errors
-    /// See [`CommandError`].
     pub fn remove(&mut self, id: u16) -> Result<(), CommandError> {
         self.command(|node, now| node.remove(now, NodeId(id)))
     }
 
     /// Asks the leader to transfer leadership to `to`, or to the best candidate.
-    ///
-    /// # Errors
-    /// See [`CommandError`].
     pub fn request_transfer(&mut self, to: Option<u16>) -> Result<(), CommandError> {
         self.command(|node, now| node.request_transfer(now, to.map(NodeId)))
     }
@@ -129,20 +115,20 @@ impl<'a> ClusterMut<'a> {
         self.cx.lineage.permit();
     }
 
-    /// Loads a node's backup into the newest build, like `cluster restore`, and checks it against
-    /// the replicas. Returns the applier holding the loaded state.
+    /// Loads a backup of node `from` into the newest build, like `cluster restore`, and checks it
+    /// against the replicas. Returns the applier holding the loaded state.
     pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.cx.tally.count("backups_checked");
         let newest = &self.cx.programs[self.cx.programs.len() - 1];
         let mut applier = newest.offline_applier(NodeId(from));
 
-        let found = match applier.restore(&mut backup.state) {
+        let verdict = match applier.restore(&mut backup.state) {
             Ok(()) => self.cx.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),
             Err(error) => Err(Violation::RecipeFails {
                 what: format!("the backup of n{from} cannot be loaded: {error}"),
             }),
         };
-        self.cx.judge(found);
+        self.cx.judge(verdict);
         applier
     }
 
@@ -151,42 +137,45 @@ impl<'a> ClusterMut<'a> {
     /// The new timeline gets its own checkers; see docs/internals/protocol/clusters.md#timelines.
     pub fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
         self.cx.tally.count("clusters_restored");
-        let new = self.cx.new_checkers();
-        let old = self.cx.checkers[0].restore(new, cluster, index);
-        self.leave_behind(old, None);
+        let new_checkers = self.cx.new_checkers();
+        let old_checkers = self.cx.checkers[0].restore(new_checkers, cluster, index);
+        self.leave_behind(old_checkers, None);
     }
 
-    /// Abandons a cluster so that the running `survivor` can continue alone. Returns the last index
-    /// that is both executed by the cluster and on the survivor's disk.
+    /// Abandons the cluster so that the running `survivor` can continue alone. Returns the last
+    /// index that the survivor has persisted and the old cluster has executed.
     pub fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
-        let new = self.cx.new_checkers();
+        let new_checkers = self.cx.new_checkers();
         let process = self.nodes[survivor]
             .process()
             .expect("the survivor is running");
-        let old = self.cx.checkers[0].recover(new, process.node(), process.applier());
+        let old_checkers =
+            self.cx.checkers[0].recover(new_checkers, process.node(), process.applier());
 
+        // The cluster may have executed entries that the survivor holds but doesn't know to be
+        // committed.
         let consensus = process.node().consensus();
-        let is_executed =
-            |index: &LogIndex| old.committed_term(*index) == consensus.log().term_at(*index);
-        let kept = (consensus.commit() + 1..=consensus.persisted())
-            .take_while(is_executed)
-            .last();
-        let kept = kept
-            .unwrap_or(consensus.commit())
-            .min(consensus.persisted());
+        let mut last_kept = consensus.commit().min(consensus.persisted());
+        for index in consensus.commit() + 1..=consensus.persisted() {
+            if old_checkers.committed_term(index) != consensus.log().term_at(index) {
+                break;
+            }
+            last_kept = index;
+        }
 
-        self.leave_behind(old, Some(survivor));
-        kept
+        self.leave_behind(old_checkers, Some(survivor));
+        last_kept
     }
 
-    /// Leaves all hosts but `survivor` in the replaced cluster, where `old` keeps checking them.
-    fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
+    /// Leaves all hosts but `survivor` in the replaced cluster, where `old_checkers` keeps checking
+    /// them.
+    fn leave_behind(&mut self, old_checkers: Checkers, survivor: Option<u16>) {
         self.cx.lineage.abandon();
         self.cx.config.left_behind = (1..=self.cx.config.hosts())
             .filter(|id| Some(*id) != survivor)
             .collect();
         self.cx.checkers.truncate(1);
-        self.cx.checkers.push(old);
+        self.cx.checkers.push(old_checkers);
     }
 
     /// The last index executed by any node of the replaced cluster.
@@ -205,8 +194,8 @@ impl<'a> ClusterMut<'a> {
         self.reload_keys(party);
     }
 
-    /// Makes a process other than a node reload its key file and replace its packet protector. A
-    /// client whose key changed first lets its in-flight operations complete.
+    /// Makes a client, aggregator or gateway reload its key file. A client whose key changed first
+    /// lets its in-flight operations complete.
     pub fn reload_keys(&mut self, party: Party) {
         let Some(seals) = self.fabric.seals_mut() else {
             return;
@@ -226,9 +215,9 @@ impl<'a> ClusterMut<'a> {
     pub fn publish_addresses(&mut self) {
         self.nodes.publish();
         let hosts = self.cx.config.hosts();
-        for to in 1..=hosts {
-            for of in 1..=hosts {
-                self.node(to).announce_address(of);
+        for node in 1..=hosts {
+            for peer in 1..=hosts {
+                self.node(node).announce_address(peer);
             }
         }
 
@@ -269,13 +258,12 @@ impl<'a> ClusterMut<'a> {
         }
     }
 
-    /// Completes all pending disk and service work now. Its duration is fixed when it starts, so a
-    /// repaired disk would otherwise keep hanging.
+    /// Completes all pending disk and service work now. Work is scheduled when it starts, so it
+    /// would otherwise keep hanging after the disk is repaired.
     pub fn end_hangs(&mut self) {
         self.cx.event_queue.end_hangs();
     }
 
-    /// Calls [`ClientMut::set_slow`] on every client.
     pub(crate) fn slow_applications(&mut self, are_slow: bool) {
         for client in 0..self.clients.count() {
             ClientMut::new(client, self.clients, self.fabric, self.cx).set_slow(are_slow);
@@ -284,12 +272,12 @@ impl<'a> ClusterMut<'a> {
 
     /// Lets all parallel workers finish, and checks their states against sequential execution.
     pub fn finish_workers(&mut self) {
-        let found = self
+        let verdict = self
             .nodes
             .iter_mut()
             .filter_map(Host::process_mut)
             .try_for_each(Process::finish_workers);
-        self.cx.judge(found);
+        self.cx.judge(verdict);
     }
 
     fn node(&mut self, id: u16) -> NodeMut<'_> {

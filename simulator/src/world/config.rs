@@ -1,5 +1,3 @@
-//! World configuration.
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -176,7 +174,6 @@ impl WorldConfig {
         self.nodes + self.spares
     }
 
-    /// The identity that `cluster init` gives an initial node.
     pub(crate) fn first_identity(&self, id: u16) -> Identity {
         let boot_id = |id: u16| stream(self.seed, "boot id", id.into()).random_range(1..=u64::MAX);
         let boot_ids = (1..=self.nodes)
@@ -198,9 +195,10 @@ impl WorldConfig {
         self.gateway.is_some() || self.router.is_some()
     }
 
-    /// Packets needed for the largest request plus the largest reply, counting unicast copies.
+    /// The number of packets in the largest request plus the largest reply, counting unicast
+    /// copies.
     pub(super) fn packets_max(&self) -> usize {
-        let payload = self
+        let payload_max = self
             .client
             .packet_max
             .saturating_sub(r2p2::wire::HEADER_LEN_MAX)
@@ -211,12 +209,12 @@ impl WorldConfig {
             1
         };
 
-        self.node.limits.request_max.div_ceil(payload) * copies
-            + self.node.limits.reply_max.div_ceil(payload)
+        self.node.limits.request_max.div_ceil(payload_max) * copies
+            + self.node.limits.reply_max.div_ceil(payload_max)
     }
 
-    /// A node's replication group. Behind a router each node is its own; otherwise `left_behind` is
-    /// group 1 and the rest are group 0.
+    /// The index of the replication group that a node belongs to. Behind a router, each node is its
+    /// own group. Otherwise the current cluster is 0, and a replaced one is 1.
     pub(super) fn group_of(&self, id: u16) -> usize {
         if self.router.is_some() {
             usize::from(id - 1)
@@ -250,7 +248,6 @@ impl WorldConfig {
         self
     }
 
-    /// Configures an aggregator that serves all hosts.
     pub(super) fn aggregator(&self, seed: u64) -> AggregatorConfig {
         let group = GroupConfig {
             group: GroupId(self.node.group.0),

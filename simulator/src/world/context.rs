@@ -1,5 +1,3 @@
-//! State shared by everything in a world.
-
 use std::time::Duration;
 
 use hovercraft_core::UnixTime;
@@ -20,12 +18,12 @@ use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::Party;
 
-/// The fields are exposed so that callers can borrow several at once.
+/// State shared by everything in a world. Its fields are exposed so that callers can borrow several
+/// at once.
 pub(crate) struct Context {
     pub(super) config: WorldConfig,
     pub(super) programs: Vec<Program>,
     pub(super) event_queue: EventQueue,
-    /// Total time skipped by [leaps](super::ClocksMut::leap).
     pub(super) leaped: Duration,
     /// Indexed by [`WorldConfig::group_of`].
     pub(super) checkers: Vec<Checkers>,
@@ -70,7 +68,6 @@ impl Context {
         wall_time(self.true_time_of_day())
     }
 
-    /// `deadline` is on the party's own clock.
     pub(super) fn set_alarm(&mut self, party: Party, timer: &mut Timer, deadline: Instant) {
         let wake_up = timer.set(deadline, self.now());
         self.event_queue.schedule_wake_up(party, wake_up);
@@ -108,8 +105,8 @@ impl Context {
     }
 
     #[inline]
-    pub(super) fn judge(&mut self, found: checkers::Result) {
-        self.observer.judge(self.now(), found);
+    pub(super) fn judge(&mut self, verdict: checkers::Result) {
+        self.observer.judge(self.now(), verdict);
     }
 
     pub(super) fn record(&mut self, what: EventKind) {

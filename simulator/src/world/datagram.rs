@@ -1,5 +1,3 @@
-//! The world's internal representation of a datagram.
-
 use bytes::Bytes;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
@@ -14,9 +12,7 @@ pub(crate) struct Datagram {
     pub(super) address: Address,
     pub(super) via: Via,
     pub(super) from: Address,
-    /// See [`Flight::what`].
     pub(super) what: &'static str,
-    /// The plaintext.
     pub(super) packet: Bytes,
     /// The ciphertext, boxed to keep unencrypted datagrams small.
     pub(super) sealed: Option<Box<Bytes>>,
@@ -28,18 +24,18 @@ pub(crate) struct Datagram {
 impl Datagram {
     pub(super) fn new(
         now: Instant,
-        (sender, from): (Party, Address),
-        (to, address): (Party, Address),
+        (sender, source): (Party, Address),
+        (receiver, destination): (Party, Address),
         via: Via,
         packet: Bytes,
     ) -> Self {
-        let what = describe(now, sender, to, via, &packet).what;
+        let what = describe(now, sender, receiver, via, &packet).what;
         Self {
             id: 0,
-            to,
-            address,
+            to: receiver,
+            address: destination,
             via,
-            from,
+            from: source,
             what,
             packet,
             sealed: None,
@@ -58,12 +54,10 @@ impl Datagram {
         }
     }
 
-    /// The UDP payload.
     pub(super) fn wire(&self) -> &Bytes {
         self.sealed.as_deref().unwrap_or(&self.packet)
     }
 
-    /// The view that drop rules and the recording get of this datagram.
     pub(super) fn flight(&self, at: Instant, sender: Party) -> Flight<'_> {
         Flight {
             at,

@@ -24,12 +24,10 @@ impl Lineage {
         }
     }
 
-    /// Whether `cluster` has been replaced.
     pub(super) fn has_ended(&self, cluster: ClusterId) -> bool {
         !self.founded.agrees_with(cluster) && !self.committed.agrees_with(cluster)
     }
 
-    /// Permits one new cluster.
     pub(super) fn permit(&mut self) {
         self.checker.command();
     }
@@ -40,8 +38,8 @@ impl Lineage {
         self.founded = ClusterId::UNKNOWN;
     }
 
-    /// Checks a founding member's start. The first one makes `cluster` current, and gets back the
-    /// id it replaces.
+    /// Checks the start of a founding member of `cluster`. For the first such member, makes
+    /// `cluster` current and returns the id that it replaces.
     pub(super) fn found(
         &mut self,
         node: NodeId,

@@ -139,6 +139,8 @@ impl World {
         world
     }
 
+    /// Starts the initial processes, first storing the nodes' identities unless they wait for
+    /// `cluster init`.
     fn boot(&mut self) {
         let WorldConfig {
             nodes,
@@ -209,16 +211,17 @@ impl World {
             let Some(leader) = world.nodes.leading_node() else {
                 return false;
             };
+            if !leader.consensus().commit_is_current() || !leader.cluster().is_complete() {
+                return false;
+            }
 
             let commit = leader.consensus().commit();
-            let mut active = world
+            world
                 .nodes
                 .iter()
                 .filter(|host| !host.is_paused())
-                .filter_map(Host::node);
-            leader.consensus().commit_is_current()
-                && leader.cluster().is_complete()
-                && active.all(|node| node.applied() >= commit)
+                .filter_map(Host::node)
+                .all(|node| node.applied() >= commit)
         });
 
         assert!(elected, "no leader was elected within 10 s of virtual time");
@@ -231,19 +234,20 @@ impl World {
     /// If that would take more than 2 s.
     pub fn await_pause(&mut self, client: usize) {
         let paused_until = self.client(client).core().paused_until();
-        let left = paused_until.since(self.local_now(Party::Client(client)));
+        let remaining = paused_until.since(self.local_now(Party::Client(client)));
         assert!(
-            left <= Duration::from_secs(2),
-            "client {client} pauses for {left:?}"
+            remaining <= Duration::from_secs(2),
+            "client {client} pauses for {remaining:?}"
         );
 
-        if !left.is_zero() {
-            // The client's clock may run slow.
-            self.run_for(left + left / 4);
+        if !remaining.is_zero() {
+            // Add a margin, because the client's clock may run slow.
+            self.run_for(remaining + remaining / 4);
         }
     }
 
-    /// Handles the next event due by `end` and returns true, or else advances the time to `end`.
+    /// Handles the next event that is due by `end`. If there is none, advances the time to `end`
+    /// and returns `false`.
     ///
     /// Does nothing once a violation has been recorded.
     pub fn step(&mut self, end: Instant) -> bool {
@@ -283,7 +287,9 @@ impl World {
     fn deliver(&mut self, datagram: Datagram) {
         // For nodes, delivery is recorded when they read from the socket.
         if !matches!(datagram.to, Party::Node(_)) {
-            self.fabric.record_delivery(&datagram, true, &mut self.cx);
+            let is_listening = true;
+            self.fabric
+                .record_delivery(&datagram, is_listening, &mut self.cx);
         }
 
         match datagram.to {
@@ -301,8 +307,10 @@ impl World {
         }
     }
 
-    fn wake_if_due(&mut self, party: Party, number: u64) {
-        if !self.clocks_mut().ring(party, number) {
+    /// Handles a timer wake-up, running the party's timeout handler only if its deadline has
+    /// passed.
+    fn wake_if_due(&mut self, party: Party, wake_up_number: u64) {
+        if !self.clocks_mut().ring(party, wake_up_number) {
             return;
         }
 
@@ -514,7 +522,6 @@ impl World {
         self.cx.observer.take_recording(self.now())
     }
 
-    /// The current cluster's checkers.
     pub(crate) fn checkers(&self) -> &Checkers {
         &self.cx.checkers[0]
     }

@@ -1,5 +1,3 @@
-//! Builds of a service that simulated hosts can run.
-
 use std::fmt;
 use std::sync::Arc;
 
@@ -31,9 +29,6 @@ impl Program {
 
     /// Like [`Program::new`], but `make` receives the node id, or 0 for an instance outside any
     /// node.
-    ///
-    /// # Panics
-    /// If the encoding doesn't support one of the service's types.
     pub fn by_node<M: StateMachine>(make: impl Fn(u16) -> M + 'static) -> Self {
         let sample: Box<dyn Machine> = make(0).into();
         let versions = sample
@@ -81,7 +76,6 @@ impl Program {
         (self.make)(id)
     }
 
-    /// Creates a standalone applier for loading a backup.
     pub(crate) fn offline_applier(&self, me: NodeId) -> Applier {
         let mut config = ApplierConfig {
             format: self.versions.own().format(),

@@ -1,5 +1,3 @@
-//! Drives a single client.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,9 +51,6 @@ impl<'a> ClientMut<'a> {
     }
 
     /// Submits an operation, unless the client is at its limits.
-    ///
-    /// # Errors
-    /// See [`SubmitError`].
     pub fn try_submit(
         &mut self,
         class: Class,
@@ -79,9 +74,6 @@ impl<'a> ClientMut<'a> {
 
     /// Queues an operation with `waited` already counted against its deadline. Nothing is sent
     /// until [`drive`](Self::drive).
-    ///
-    /// # Errors
-    /// See [`SubmitError`].
     pub fn enqueue(
         &mut self,
         waited: Duration,
@@ -129,8 +121,8 @@ impl<'a> ClientMut<'a> {
         self.clients.take_completions(self.number)
     }
 
-    /// The index that the service saw for a completed operation, if its entry is a bundle
-    /// containing it.
+    /// Returns the index that the service saw for a completed operation, or `None` if its entry
+    /// isn't a bundle that contains it.
     pub(crate) fn number_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
         let name = self.host().own_fate().name(completion.ticket)?;
         self.cx.checkers[0]
@@ -146,18 +138,17 @@ impl<'a> ClientMut<'a> {
             .collect()
     }
 
-    /// Like [`take_events`](Self::take_events), with the session that was open for each.
     pub(crate) fn take_events_with_sessions(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
         self.host().take_events()
     }
 
     /// Stops or resumes reading events. Unread events aren't acknowledged.
-    pub fn ignore_events(&mut self, ignores: bool) {
-        self.host().ignore_events(ignores);
+    pub fn ignore_events(&mut self, should_ignore: bool) {
+        self.host().ignore_events(should_ignore);
         self.drive();
     }
 
-    /// A slow application reads events only when a new session opens.
+    /// Makes the application slow, so that it reads events only when a new session opens.
     pub(crate) fn set_slow(&mut self, is_slow: bool) {
         self.host().set_slow(is_slow);
         self.drive();
@@ -223,7 +214,7 @@ impl<'a> ClientMut<'a> {
         let now = self.cx.now();
         let local = self.local_now();
         let date = self.cx.date();
-        let key_due = match self.fabric.seals_mut() {
+        let key_change_due = match self.fabric.seals_mut() {
             Some(seals) => {
                 let endpoint = self.clients.host_mut(number).endpoint_mut();
                 seals.follow_key(number, endpoint, local, date)
@@ -241,12 +232,13 @@ impl<'a> ClientMut<'a> {
             match output {
                 EndpointOutput::Transmit { to, packet } => self.send(local, to, packet),
                 EndpointOutput::Done(completion) => self.complete(completion),
-                EndpointOutput::Timeout(at, _) => {
+                EndpointOutput::Timeout(timeout_at, _) => {
                     if self.cx.config.checks {
-                        self.cx.judge(host.check(local, at));
+                        self.cx.judge(host.check(local, timeout_at));
                     }
                     self.fabric.flush(me, Thread::Network, date, self.cx);
-                    self.cx.set_alarm(me, host.timer_mut(), at.min(key_due));
+                    self.cx
+                        .set_alarm(me, host.timer_mut(), timeout_at.min(key_change_due));
                     return;
                 }
             }
@@ -256,7 +248,8 @@ impl<'a> ClientMut<'a> {
     fn send(&mut self, local: Instant, to: Recipient, packet: Bytes) {
         let address = client_address(self.number);
         let host = self.clients.host_mut(self.number);
-        // Behind a router, each node has its own checkers, but then no client has a session.
+        // Checker 0 is enough: there are several only behind a router, where clients have no
+        // sessions.
         self.cx.checkers[0].client_sends(address, &packet);
         if self.cx.config.checks {
             self.cx.judge(host.check_packet(local, &packet));
@@ -283,8 +276,8 @@ impl<'a> ClientMut<'a> {
         }
     }
 
-    /// Queues a completion for the application. Those of operators' commands aren't checked or
-    /// recorded.
+    /// Queues a completion for the application, checking and recording it unless the client is an
+    /// operator.
     fn complete(&mut self, completion: Completion) {
         let client = self.number;
         let now = self.cx.now();

@@ -1,5 +1,3 @@
-//! A client's endpoint, its results and its checkers.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,12 +25,9 @@ pub(crate) struct ClientHost {
     endpoint: Endpoint,
     timer: Timer,
     completions: Vec<(Instant, Completion)>,
-    /// Events read by the application, with their time and session.
     events: Vec<(Instant, Option<u64>, Event)>,
     ignores_events: bool,
-    /// Whether the application reads events only when a new session opens.
     is_slow: bool,
-    /// The session that was open when the endpoint last went idle.
     session: Option<u64>,
     /// The session that a slow application's unread events came from.
     unread_session: Option<u64>,
@@ -45,7 +40,7 @@ pub(crate) struct ClientHost {
 impl ClientHost {
     pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
         let seed = stream(world.seed, "client", number as u64).random();
-        let sessions = world.client.sessions && number >= world.plain_clients;
+        let has_sessions = world.client.sessions && number >= world.plain_clients;
         let client_hello = world
             .client_hellos
             .get(number)
@@ -57,11 +52,11 @@ impl ClientHost {
             world.client.nonce_seed
         };
         let rid_count = match world.rid_count {
-            Some(count) if sessions => count,
+            Some(count) if has_sessions => count,
             _ => world.client.rid_count,
         };
         let config = ClientConfig {
-            sessions,
+            sessions: has_sessions,
             client_hello,
             nonce_seed,
             rid_count,
@@ -137,6 +132,7 @@ impl ClientHost {
                 return output;
             }
 
+            // The endpoint is idle, so the application gets a chance to read an event.
             let session = self.endpoint.core().session();
             let has_new_session = session.is_some() && session != self.session;
             let reads_events = !self.ignores_events && (!self.is_slow || has_new_session);
@@ -146,7 +142,10 @@ impl ClientHost {
                 None
             };
             let Some(event) = event else {
-                self.unread_session = if self.is_slow && self.endpoint.core().has_event() {
+                // Remember which session the events came from that a slow application leaves
+                // unread.
+                let has_unread_events = self.is_slow && self.endpoint.core().has_event();
+                self.unread_session = if has_unread_events {
                     self.unread_session.or(session)
                 } else {
                     None
@@ -178,13 +177,12 @@ impl ClientHost {
         std::mem::take(&mut self.events)
     }
 
-    /// Whether the application read an event at `now`.
     pub(super) fn has_event_at(&self, now: Instant) -> bool {
         self.events.last().is_some_and(|(at, ..)| *at == now)
     }
 
-    pub(super) fn ignore_events(&mut self, ignores: bool) {
-        self.ignores_events = ignores;
+    pub(super) fn ignore_events(&mut self, should_ignore: bool) {
+        self.ignores_events = should_ignore;
     }
 
     pub(super) fn set_slow(&mut self, is_slow: bool) {
@@ -210,10 +208,12 @@ impl ClientHost {
         self.session_use.received(packet, self.endpoint.core())
     }
 
+    /// Shows each operation in an outgoing packet to the client's checkers.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
         self.own_fate
             .sends(packet, |header| core.ticket_of(header))?;
+
         for (header, body) in bundles::operations(packet) {
             // Pulls and inquiries carry both a session and an entry index.
             let extensions = &header.extensions;
@@ -222,6 +222,7 @@ impl ClientHost {
             if !header.first || is_pull_or_inquiry {
                 continue;
             }
+
             // Probes and session updates don't reserve their rid, so an operation may be using it
             // by now.
             let is_operation =
@@ -240,11 +241,15 @@ impl ClientHost {
         Ok(())
     }
 
+    /// Checks that an outcome is consistent with the packets that the client sent and received.
     /// Must be called before [`complete`](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
-        if let Some(first) = self.outcomes.first_packet(completion.ticket) {
-            self.session_use
-                .ended(first, &completion.outcome, self.endpoint.core().config());
+        if let Some(first_packet) = self.outcomes.first_packet(completion.ticket) {
+            self.session_use.ended(
+                first_packet,
+                &completion.outcome,
+                self.endpoint.core().config(),
+            );
         }
         if !self.own_fate.is_open(completion.ticket) {
             return Ok(());
@@ -255,16 +260,16 @@ impl ClientHost {
         self.outcomes.ended(completion)
     }
 
-    /// Checks a client that will be idle from `local` until `at`, both on its own clock.
-    pub(super) fn check(&mut self, local: Instant, at: Instant) -> checkers::Result {
-        self.own_fate.waits(at)?;
+    /// Checks a client that will be idle from `local` until `timeout_at`, both on its own clock.
+    pub(super) fn check(&mut self, local: Instant, timeout_at: Instant) -> checkers::Result {
+        self.own_fate.waits(timeout_at)?;
         self.outcomes.waits(self.endpoint.core().cluster())?;
-        self.session_use.waits(local, at, self.endpoint.core())?;
+        self.session_use
+            .waits(local, timeout_at, self.endpoint.core())?;
         self.self_check.run(|| self.endpoint.check())
     }
 }
 
-/// A client's initial contacts.
 fn contacts(world: &WorldConfig) -> Contacts {
     let group = if world.has_forwarder() {
         Receivers::Unicast(vec![gateway_address()])

@@ -1,5 +1,3 @@
-//! All client hosts.
-
 use std::collections::BTreeSet;
 
 use hovercraft_core::LogIndex;
@@ -13,9 +11,7 @@ use crate::world::config::WorldConfig;
 pub struct Clients {
     hosts: Vec<ClientHost>,
     first_operator: usize,
-    /// Clients with unread completions.
     completed: BTreeSet<usize>,
-    /// The highest log index in any successful reply.
     acknowledged: LogIndex,
 }
 
@@ -43,7 +39,6 @@ impl Clients {
             .map(ClientHost::endpoint)
     }
 
-    /// The client that runs this operator's commands.
     pub(crate) fn of_operator(&self, operator: usize) -> usize {
         self.first_operator + operator
     }
@@ -86,6 +81,7 @@ impl Clients {
         {
             self.acknowledged = self.acknowledged.max(index);
         }
+
         self.hosts[client].complete(now, completion);
         self.completed.insert(client);
     }

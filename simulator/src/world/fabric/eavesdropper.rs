@@ -19,7 +19,6 @@ use crate::world::datagram::Datagram;
 const ATTACKER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
 /// At this size, the older half of the recording is discarded.
 const RECORDED_MAX: usize = 1 << 15;
-/// Maximum datagrams per attack.
 const BURST: usize = 32;
 
 #[derive(Debug, Default)]
@@ -41,25 +40,25 @@ impl Eavesdropper {
             .push(datagram.copy_for(datagram.to, datagram.address));
     }
 
-    /// Generates a burst of replays.
     pub(super) fn attack(&self, rng: &mut SmallRng) -> Vec<Datagram> {
-        let all = &self.recorded;
-        let Some(victim) = all.choose(rng).map(|datagram| datagram.to) else {
+        let recorded = &self.recorded;
+        let Some(victim) = recorded.choose(rng).map(|datagram| datagram.to) else {
             return Vec::new();
         };
 
         let chosen: Vec<&Datagram> = match rng.random_range(0..4) {
-            // Some of the latest are still in flight.
-            0 => all.iter().rev().take(BURST).collect(),
-            1 => all[rng.random_range(0..all.len())..]
-                .iter()
-                .take(BURST)
-                .collect(),
-            2 => all
+            // The latest datagrams, some of which are still in flight.
+            0 => recorded.iter().rev().take(BURST).collect(),
+            // A consecutive run from anywhere in the recording.
+            1 => {
+                let start = rng.random_range(0..recorded.len());
+                recorded[start..].iter().take(BURST).collect()
+            }
+            2 => recorded
                 .iter()
                 .filter(|datagram| datagram.to == victim)
                 .choose_multiple(rng, BURST),
-            _ => all.choose_multiple(rng, BURST).collect(),
+            _ => recorded.choose_multiple(rng, BURST).collect(),
         };
 
         chosen
@@ -68,6 +67,7 @@ impl Eavesdropper {
             .collect()
     }
 
+    /// Copies a recorded datagram, sometimes redirecting it, forging its source or corrupting it.
     fn vary(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
         let mut copy = original.copy_for(original.to, original.address);
         let other = &self.recorded[rng.random_range(0..self.recorded.len())];
@@ -82,6 +82,7 @@ impl Eavesdropper {
                 Via::Unicast
             };
         }
+
         if rng.random_bool(0.25) {
             copy.from = if rng.random_bool(0.5) {
                 ATTACKER
@@ -89,6 +90,7 @@ impl Eavesdropper {
                 other.from
             };
         }
+
         if rng.random_bool(0.2) {
             copy.sealed = Some(alter(original.wire(), rng).into());
             copy.is_corrupt = true;
@@ -99,21 +101,22 @@ impl Eavesdropper {
 
 /// Truncates a sealed packet or flips a bit, avoiding the unauthenticated *forwarded* extension.
 pub(super) fn alter(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
-    let end = match rng.random_range(0..8) {
+    let flip_within = match rng.random_range(0..8) {
         0 => return wire.slice(..rng.random_range(0..wire.len())),
-        // Favour the header, where most fields are.
-        1..5 => wire
-            .get(1)
-            .map_or(wire.len(), |len| usize::from(*len))
-            .clamp(1, wire.len()),
+        // Favour the header, where most fields are. Its length is in the second byte.
+        1..5 => {
+            let header_len = wire.get(1).map_or(wire.len(), |len| usize::from(*len));
+            header_len.clamp(1, wire.len())
+        }
         _ => wire.len(),
     };
 
-    let mut at = rng.random_range(0..end);
-    if forwarded_range(wire).contains(&at) {
-        at = wire.len() - 1;
+    let mut offset = rng.random_range(0..flip_within);
+    if forwarded_range(wire).contains(&offset) {
+        offset = wire.len() - 1;
     }
+
     let mut bytes = wire.to_vec();
-    bytes[at] ^= 1 << rng.random_range(0..8);
+    bytes[offset] ^= 1 << rng.random_range(0..8);
     bytes.into()
 }

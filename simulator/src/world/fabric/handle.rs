@@ -1,5 +1,3 @@
-//! Network faults and injected traffic.
-
 use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
@@ -39,13 +37,13 @@ impl<'a> NetworkMut<'a> {
         }
     }
 
-    /// Cuts a node off from clients, aggregators, and all nodes except `friends`.
-    pub fn isolate(&mut self, id: u16, friends: &[u16]) {
+    /// Cuts a node off from clients, aggregators, and all nodes except `reachable`.
+    pub fn isolate(&mut self, id: u16, reachable: &[u16]) {
         let aggregators = (0..self.cx.config.aggregators).map(Party::Aggregator);
         for other in self.cx.nodes_and_clients().chain(aggregators) {
-            let is_friend =
-                matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
-            if !is_friend {
+            let is_reachable =
+                matches!(other, Party::Node(node) if reachable.contains(&node) || node == id);
+            if !is_reachable {
                 self.block(Party::Node(id), other);
                 self.block(other, Party::Node(id));
             }

@@ -47,7 +47,8 @@ impl Imposter {
         }
     }
 
-    /// May attack a node that is about to receive `packet`. `node` is `None` if it isn't running.
+    /// May feed a node invalid variants of the `packet` that it's about to receive, and checks that
+    /// it rejects them. `node` is `None` if it isn't running.
     pub(crate) fn deceive_node(
         &mut self,
         now: Instant,
@@ -58,7 +59,7 @@ impl Imposter {
         let attempts = self.attempts(packet);
         let Some(node) = node else { return Ok(()) };
         let receiver = Party::Node(node.me().node().0);
-        let is_node = matches!(sender, Party::Node(_));
+        let is_from_node = matches!(sender, Party::Node(_));
         if sender == receiver || attempts == 0 || !is_author(sender, packet) {
             return Ok(());
         }
@@ -68,15 +69,20 @@ impl Imposter {
             if node.stale_store().is_some() {
                 break;
             }
-            let Some(invalid) = for_node(&mut self.rng, node, (from, is_node), packet, self.hosts)
-            else {
+            let Some(invalid) = for_node(
+                &mut self.rng,
+                node,
+                (from, is_from_node),
+                packet,
+                self.hosts,
+            ) else {
                 continue;
             };
 
             let state_before = state(node);
-            let refused_before = refused(node);
+            let rejected_before = refused(node);
             node.handle_peer_packet(now, invalid.from, &invalid.packet);
-            let went_uncounted = invalid.is_counted && refused(node) == refused_before;
+            let went_uncounted = invalid.is_counted && refused(node) == rejected_before;
             if state(node) != state_before || went_uncounted {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver,
@@ -87,7 +93,6 @@ impl Imposter {
         Ok(())
     }
 
-    /// May attack an aggregator that is about to receive `packet`.
     pub(crate) fn deceive_aggregator(
         &mut self,
         now: Instant,
@@ -96,7 +101,7 @@ impl Imposter {
         from: Address,
         packet: &Bytes,
     ) -> checkers::Result {
-        let accepted = |counters: &Counters| {
+        let acceptance_counts = |counters: &Counters| {
             (
                 counters.acks_counted,
                 counters.acks_early,
@@ -110,9 +115,9 @@ impl Imposter {
                 continue;
             };
 
-            let before = accepted(core.totals());
+            let before = acceptance_counts(core.totals());
             core.handle_packet(now, invalid.from, &invalid.packet);
-            if accepted(core.totals()) != before {
+            if acceptance_counts(core.totals()) != before {
                 return Err(Violation::InvalidMessageAccepted {
                     receiver: Party::Aggregator(number),
                     what: invalid.what,
@@ -122,7 +127,8 @@ impl Imposter {
         Ok(())
     }
 
-    /// Rare kinds of message are always attacked.
+    /// Picks how many invalid variants of `packet` to try. Rare kinds of message are always
+    /// attacked.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(
             internal(packet),
@@ -139,14 +145,13 @@ impl Imposter {
 struct Invalid {
     from: Address,
     packet: Bytes,
-    /// Describes the defect.
     what: &'static str,
     /// Whether the receiver must count the message as rejected.
     is_counted: bool,
 }
 
-/// Whether `sender` wrote the message itself. Aggregators forward Appends and attackers replay from
-/// any address, so a change that is invalid for the apparent sender may be valid for the author.
+/// Whether `sender` wrote the message itself, rather than forwarding or replaying it. Only then can
+/// the imposter be sure that a change makes the message invalid.
 fn is_author(sender: Party, packet: &Bytes) -> bool {
     message(packet).is_some_and(|(envelope, _)| match sender {
         Party::Node(id) => envelope.from.node() == NodeId(id),
@@ -155,11 +160,12 @@ fn is_author(sender: Party, packet: &Bytes) -> bool {
     })
 }
 
-/// Derives an invalid message for a node from a real one.
+/// Derives an invalid message for `node` from a real one, by injecting a random defect. Returns
+/// `None` if that defect doesn't apply to this message or to the node's state.
 fn for_node(
     rng: &mut SmallRng,
     node: &Node,
-    (from, is_node): (Address, bool),
+    (from, is_from_node): (Address, bool),
     packet: &Bytes,
     hosts: u16,
 ) -> Option<Invalid> {
@@ -184,7 +190,7 @@ fn for_node(
     let mut source = from;
     let mut damage = Damage::None;
     let mut is_counted = true;
-    let what = match rng.random_range(0..23) {
+    let defect = match rng.random_range(0..23) {
         0 => {
             envelope.term = NUMBER_MAX;
             "a term beyond the limit"
@@ -199,11 +205,11 @@ fn for_node(
         }
         // A member that just moved is an unknown peer, whose Members message is valid with any boot
         // id.
-        3 if is_node && node.has_heard(sender) && !matches!(message, Message::Members(_)) => {
+        3 if is_from_node && node.has_heard(sender) && !matches!(message, Message::Members(_)) => {
             envelope.boot_id ^= 1;
             "another boot id"
         }
-        4 if is_node && !matches!(message, Message::Members(_)) => {
+        4 if is_from_node && !matches!(message, Message::Members(_)) => {
             // The next incarnation may have joined while this message was in flight, so skip well
             // past it.
             envelope.from = MemberId::new(
@@ -213,7 +219,7 @@ fn for_node(
             "a later incarnation"
         }
         5 => {
-            envelope.from = if is_node {
+            envelope.from = if is_from_node {
                 MemberId::new(NodeId(0), Incarnation(0))
             } else {
                 MemberId::new(NodeId(1), Incarnation(1))
@@ -227,7 +233,7 @@ fn for_node(
         7 if !matches!(message, Message::Members(_)) => {
             let other = peer_address(rng.random_range(1..=hosts));
             // A node that moved may still be accepted at its original address.
-            source = if other == peer_address(sender.node().0) || !is_node {
+            source = if other == peer_address(sender.node().0) || !is_from_node {
                 UNKNOWN_PEER
             } else {
                 other
@@ -258,7 +264,42 @@ fn for_node(
             };
             "a damaged request"
         }
-        16 if is_node && node.consensus().is_leader() => {
+        11 | 12 => {
+            corrupt_field(rng, &mut message, node)?;
+            "a number beyond the limit, or one that contradicts another"
+        }
+        13 if is_from_node && node.consensus().term() > 1 => {
+            envelope.term = node.consensus().term() - 1;
+            message = Message::TimeoutNow;
+            "a TimeoutNow of an earlier term"
+        }
+        14 if is_from_node => {
+            message = Message::Refused(Refused {
+                reason: Refusal::OtherProcess,
+                boot_id: rng.next_u64(),
+                process: rng.next_u32(),
+                stored: 0,
+            });
+            "a refusal of another process"
+        }
+        15 if is_from_node => {
+            let mut members = node.committed_membership().clone();
+            members.members.remove(&node.me());
+            members.names.remove(&node.me());
+            members.boot_ids.remove(&node.me());
+            members
+                .removed
+                .insert(node.me().node(), node.me().incarnation());
+            if node.cluster().is_complete() && rng.random_bool(0.5) {
+                source = UNKNOWN_PEER;
+                envelope.cluster.0 = 0;
+                members.epoch += 100;
+            }
+            message = Message::Members(members);
+            is_counted = false;
+            "a membership that is not later than the known one, or of an unknown cluster"
+        }
+        16 if is_from_node && node.consensus().is_leader() => {
             let last = node.consensus().log().last();
             let term = node.consensus().term();
             envelope.term = term;
@@ -270,7 +311,7 @@ fn for_node(
             is_counted = false;
             "a snapshot whose last entry the leader does not have"
         }
-        17 if !is_node && node.consensus().is_leader() => {
+        17 if !is_from_node && node.consensus().is_leader() => {
             envelope.term = node.consensus().term();
             message = Message::Armed(Armed {
                 request: FAR,
@@ -282,7 +323,7 @@ fn for_node(
             envelope.cluster.0 = node.cluster().0 ^ (1 << rng.random_range(0..64));
             "another cluster id"
         }
-        19 if is_node && node.consensus().is_leader() => {
+        19 if is_from_node && node.consensus().is_leader() => {
             envelope.term = node.consensus().term();
             is_counted = false;
             message = Message::AppendAck(AppendAck {
@@ -313,7 +354,7 @@ fn for_node(
             envelope.term = node.consensus().term() - 1;
             "an earlier term"
         }
-        22 if is_node
+        22 if is_from_node
             && node.consensus().term() > 0
             && node.consensus().leader() != Some(sender) =>
         {
@@ -321,48 +362,13 @@ fn for_node(
             message = Message::TimeoutNow;
             "a TimeoutNow from a node that does not lead"
         }
-        11 | 12 => {
-            corrupt_field(rng, &mut message, node)?;
-            "a number beyond the limit, or one that contradicts another"
-        }
-        13 if is_node && node.consensus().term() > 1 => {
-            envelope.term = node.consensus().term() - 1;
-            message = Message::TimeoutNow;
-            "a TimeoutNow of an earlier term"
-        }
-        14 if is_node => {
-            message = Message::Refused(Refused {
-                reason: Refusal::OtherProcess,
-                boot_id: rng.next_u64(),
-                process: rng.next_u32(),
-                stored: 0,
-            });
-            "a refusal of another process"
-        }
-        15 if is_node => {
-            let mut members = node.committed_membership().clone();
-            members.members.remove(&node.me());
-            members.names.remove(&node.me());
-            members.boot_ids.remove(&node.me());
-            members
-                .removed
-                .insert(node.me().node(), node.me().incarnation());
-            if node.cluster().is_complete() && rng.random_bool(0.5) {
-                source = UNKNOWN_PEER;
-                envelope.cluster.0 = 0;
-                members.epoch += 100;
-            }
-            message = Message::Members(members);
-            is_counted = false;
-            "a membership that is not later than the known one, or of an unknown cluster"
-        }
         _ => return None,
     };
 
     Some(Invalid {
         from: source,
         packet: datagram(&envelope, &message, damage)?,
-        what,
+        what: defect,
         is_counted,
     })
 }
@@ -374,23 +380,24 @@ fn is_one_whole_body(message: &Message) -> bool {
     matches!(&bodies.found[..], [piece] if piece.is_whole())
 }
 
-/// Returns `None` if the chosen defect doesn't apply to this message.
+/// Gives a random field of `message` an impossible value. Returns `None` if there is no suitable
+/// field.
 fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
-    let pick: usize = rng.random_range(0..4);
-    let is_later = rng.random_bool(0.5);
+    let field: usize = rng.random_range(0..4);
+    let corrupts_entries_term = rng.random_bool(0.5);
     let is_leader = node.consensus().is_leader();
     match message {
-        Message::Append(append) if is_later && !append.entries.0.is_empty() => {
+        Message::Append(append) if corrupts_entries_term && !append.entries.0.is_empty() => {
             append.entries_term = FAR
         }
-        Message::Append(append) => match pick {
+        Message::Append(append) => match field {
             0 => append.prev = NUMBER_MAX,
             1 => append.commit = NUMBER_MAX,
             2 => append.persisted = NUMBER_MAX,
             _ if append.prev > 0 => append.prev_term = 0,
             _ => return None,
         },
-        Message::AppendAck(ack) => match pick {
+        Message::AppendAck(ack) => match field {
             0 => ack.matched = NUMBER_MAX,
             1 => ack.applied = NUMBER_MAX,
             2 => ack.commit = NUMBER_MAX,
@@ -403,34 +410,33 @@ fn corrupt_field(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Opti
                 }
             }
         },
-        Message::Heartbeat(heartbeat) if pick < 2 => heartbeat.last = NUMBER_MAX,
+        Message::Heartbeat(heartbeat) if field < 2 => heartbeat.last = NUMBER_MAX,
         Message::Heartbeat(heartbeat) => heartbeat.commit = NUMBER_MAX,
         Message::CommitNotice(notice) => notice.commit = NUMBER_MAX,
         Message::ReadRound(round) => round.commit = NUMBER_MAX,
         Message::ReadAck(ack) => ack.round = Some(NUMBER_MAX),
-        Message::Vote(vote) => match pick {
+        Message::Vote(vote) => match field {
             0 => vote.last = NUMBER_MAX,
             1 => vote.last_term = NUMBER_MAX,
             2 => vote.commit = NUMBER_MAX,
             _ => vote.commit_term = NUMBER_MAX,
         },
-        Message::VoteReply(reply) if pick < 2 => reply.commit = NUMBER_MAX,
+        Message::VoteReply(reply) if field < 2 => reply.commit = NUMBER_MAX,
         Message::VoteReply(reply) => reply.commit_term = NUMBER_MAX,
-        Message::Installed(installed) if pick < 2 => installed.index = NUMBER_MAX,
+        Message::Installed(installed) if field < 2 => installed.index = NUMBER_MAX,
         Message::Installed(installed) => installed.term = NUMBER_MAX,
         Message::Armed(armed) => armed.request = FAR,
-        Message::AggCommit(commit) if is_leader && pick < 2 => commit.arm ^= 1,
+        Message::AggCommit(commit) if is_leader && field < 2 => commit.arm ^= 1,
         Message::AggCommit(commit) => commit.epoch = FAR,
         _ => return None,
     }
     Some(())
 }
 
-/// Derives an invalid message for an aggregator from a real one.
 fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<Invalid> {
     let (mut envelope, mut message) = message(packet)?;
     let mut source = from;
-    let what = match (rng.random_range(0..7), &mut message) {
+    let defect = match (rng.random_range(0..7), &mut message) {
         (0, Message::AppendAck(ack)) if ack.arm > 1 => {
             ack.arm ^= 1;
             "another arm id"
@@ -469,12 +475,11 @@ fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<I
     Some(Invalid {
         from: source,
         packet: datagram(&envelope, &message, Damage::None)?,
-        what,
+        what: defect,
         is_counted: false,
     })
 }
 
-/// A change made to a message after encoding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Damage {
     None,
@@ -488,7 +493,8 @@ enum Damage {
     Body,
 }
 
-/// Encodes a message, unless it needs more than one datagram.
+/// Encodes a message and applies `damage`. Returns `None` if that doesn't apply, or the message
+/// needs several datagrams.
 fn datagram(envelope: &Envelope, message: &Message, damage: Damage) -> Option<Bytes> {
     let mut body = message.emit(envelope);
     match damage {
@@ -502,8 +508,8 @@ fn datagram(envelope: &Envelope, message: &Message, damage: Damage) -> Option<By
                 return None;
             };
             // Skip the identity and body counts, the session flag and the rest of the head.
-            let at = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 51;
-            *body.get_mut(at)? ^= 1;
+            let offset = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 51;
+            *body.get_mut(offset)? ^= 1;
         }
     }
 
@@ -538,7 +544,6 @@ fn state(node: &Node) -> [u64; 15] {
     ]
 }
 
-/// Messages rejected for any reason.
 fn refused(node: &Node) -> u64 {
     let counters = node.counters();
     counters.peer_packets_malformed

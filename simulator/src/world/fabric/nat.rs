@@ -15,7 +15,6 @@ pub enum Nat {
     Symmetric,
 }
 
-/// One client's NAT state.
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     nat: Option<Nat>,
@@ -34,32 +33,39 @@ impl Translation {
         };
     }
 
-    /// Returns the translated source address, or `None` if the datagram is blocked.
+    /// Opens a mapping from the client's `private` address to `to`, and returns its public address,
+    /// or `None` if the datagram is blocked.
     pub(super) fn outbound(
         &mut self,
-        own: Address,
+        private: Address,
         to: Address,
         is_multicast: bool,
     ) -> Option<Address> {
-        let receiver = match self.nat {
-            None => return Some(own),
+        const FIRST_PORT: u16 = 10_000;
+        const PORTS_PER_GENERATION: u16 = 128;
+
+        let port_offset = match self.nat {
+            None => return Some(private),
             Some(_) if is_multicast => return None,
             Some(Nat::Cone) => 0,
-            Some(Nat::Symmetric) => octets(to)[1] % 4 * 32 + octets(to)[3] % 32,
+            Some(Nat::Symmetric) => {
+                let [_, network, _, host] = octets(to);
+                network % 4 * 32 + host % 32
+            }
         };
 
-        let port = 10_000 + u16::from(self.generation) * 128 + u16::from(receiver);
-        let public = Address::new(own.ip(), port);
+        let port =
+            FIRST_PORT + u16::from(self.generation) * PORTS_PER_GENERATION + u16::from(port_offset);
+        let public = Address::new(private.ip(), port);
         self.open.insert((public, to));
         Some(public)
     }
 
-    /// Whether an inbound datagram reaches the client at `own`.
-    pub(super) fn admits(&self, own: Address, from: Address, to: Address) -> bool {
+    pub(super) fn admits(&self, private: Address, from: Address, to: Address) -> bool {
         if self.nat.is_some() {
             self.open.contains(&(to, from))
         } else {
-            to == own
+            to == private
         }
     }
 }

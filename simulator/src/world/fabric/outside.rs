@@ -11,10 +11,8 @@ use r2p2::Address;
 
 use crate::addresses::{GROUP, PEER_GROUP, octets};
 
-/// First octet of the other world's addresses.
 const OTHER: u8 = 11;
 
-/// Datagrams that have left a world.
 #[derive(Debug, Default)]
 pub(crate) struct Outside {
     mailboxes: BTreeMap<Address, Vec<Bytes>>,
@@ -43,9 +41,12 @@ impl Outside {
     /// Queues a datagram for the other world if it's multicast or addressed to a host there.
     pub(super) fn export(&mut self, from: Address, to: Address, packet: &Bytes) {
         let is_multicast = matches!(to, GROUP | PEER_GROUP);
-        if let Some(exports) = &mut self.exports
-            && octets(from)[0] != OTHER
-            && (is_multicast || octets(to)[0] == OTHER)
+        let is_from_here = octets(from)[0] != OTHER;
+        let is_for_other_world = is_multicast || octets(to)[0] == OTHER;
+
+        if is_from_here
+            && is_for_other_world
+            && let Some(exports) = &mut self.exports
         {
             exports.push(Export {
                 from: translated(from),
@@ -55,13 +56,13 @@ impl Outside {
         }
     }
 
-    /// The first call starts the collection.
+    /// Drains the datagrams for the other world. None are collected before the first call.
     pub(super) fn take_exports(&mut self) -> Vec<Export> {
         self.exports.replace(Vec::new()).unwrap_or_default()
     }
 }
 
-/// An address as the other world sees it.
+/// An address as the other world sees it, which swaps the networks 10 and 11.
 fn translated(address: Address) -> Address {
     let [a, b, c, d] = octets(address);
     Address::v4(Ipv4Addr::new(a ^ 1, b, c, d), address.port())

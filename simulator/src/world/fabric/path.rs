@@ -1,5 +1,3 @@
-//! A datagram's path from the sender's core to the receiver's.
-
 use bytes::Bytes;
 use hovercraft_core::Addresses;
 use r2p2::server::Via;
@@ -28,7 +26,6 @@ pub(crate) struct Fabric {
     transit: Transit,
     /// Where each node host can currently be reached, in id order.
     routes: Vec<Addresses>,
-    /// One per client; a no-op for clients without a NAT.
     translations: Vec<Translation>,
     seals: Option<Seals>,
     eavesdropper: Eavesdropper,
@@ -132,7 +129,6 @@ impl Fabric {
         self.post(sender, datagram, cx);
     }
 
-    /// Sends a datagram, or queues it for the next [`flush`](Self::flush) if it needs sealing.
     fn post(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         match &mut self.seals {
             Some(seals) if sender != Party::Raw => seals.queue(datagram),
@@ -149,18 +145,20 @@ impl Fabric {
         cx: &mut Context,
     ) {
         let Some(seals) = &mut self.seals else { return };
-        let (datagrams, found) = seals.seal(sender, thread, date);
-        cx.judge(found);
+        let (datagrams, verdict) = seals.seal(sender, thread, date);
+        cx.judge(verdict);
         for datagram in datagrams {
             self.launch(sender, datagram, cx);
         }
     }
 
+    /// Puts a datagram on the sender's link, and carries a copy to each of its receivers.
     fn launch(&mut self, sender: Party, mut datagram: Datagram, cx: &mut Context) {
         datagram.position = cx.exchanges.position();
         if cx.config.checks {
             cx.judge(cx.exchanges.sent(sender, datagram.what));
         }
+
         if datagram.is_multicast() {
             self.launch_multicast(sender, datagram, cx);
             return;
@@ -172,6 +170,7 @@ impl Fabric {
         } else {
             self.transit.depart(now, sender, datagram.wire().len())
         };
+
         if let Party::Aggregator(_) = datagram.to {
             // All aggregators share one address, so each receives a copy.
             for number in 1..cx.config.aggregators {
@@ -182,7 +181,6 @@ impl Fabric {
         self.cross(departed, sender, datagram, cx);
     }
 
-    /// Fans a datagram out to all nodes and, if it's internal, to the aggregators.
     fn launch_multicast(&mut self, sender: Party, datagram: Datagram, cx: &mut Context) {
         let now = cx.now();
         let is_internal = datagram.address == PEER_GROUP;
@@ -206,6 +204,7 @@ impl Fabric {
             let departed = if sender == to { Some(now) } else { departed };
             self.cross(departed, sender, datagram.copy_for(to, address), cx);
         }
+
         if is_internal {
             for number in 0..cx.config.aggregators {
                 let copy = datagram.copy_for(Party::Aggregator(number), aggregator_address());
@@ -214,7 +213,8 @@ impl Fabric {
         }
     }
 
-    /// Carries a datagram through any NAT and across the network.
+    /// Carries a datagram through any NAT and across the network. `departed` is `None` if the
+    /// sender's queue overflowed.
     fn cross(
         &mut self,
         departed: Option<Instant>,
@@ -222,32 +222,12 @@ impl Fabric {
         mut datagram: Datagram,
         cx: &mut Context,
     ) {
-        let passes_nat = match (sender, datagram.to) {
-            (Party::Client(number), _) => {
-                let is_multicast = datagram.via == Via::Group && !cx.config.unicast;
-                let public = self.translations[number].outbound(
-                    datagram.from,
-                    datagram.address,
-                    is_multicast,
-                );
-                if let Some(public) = public.filter(|public| *public != datagram.from) {
-                    datagram.from = public;
-                    cx.checkers[0].client_sends(public, &datagram.packet);
-                }
-                public.is_some()
-            }
-            (_, Party::Client(number)) => self.translations[number].admits(
-                client_address(number),
-                datagram.from,
-                datagram.address,
-            ),
-            _ => true,
-        };
+        let passes_nat = self.traverse_nat(sender, &mut datagram, cx);
         self.eavesdropper.record(&datagram);
 
-        let is_stale =
+        let has_receiver_moved =
             matches!(datagram.to, Party::Node(id) if self.has_moved_from(id, datagram.address));
-        let is_reachable = passes_nat && !is_stale;
+        let is_reachable = passes_nat && !has_receiver_moved;
         self.transit.cross(
             departed,
             sender,
@@ -258,7 +238,35 @@ impl Fabric {
         );
     }
 
-    /// The third octet of an address counts its host's moves.
+    /// Applies the NAT of a sending or receiving client, and returns whether it lets the datagram
+    /// through.
+    fn traverse_nat(&mut self, sender: Party, datagram: &mut Datagram, cx: &mut Context) -> bool {
+        match (sender, datagram.to) {
+            (Party::Client(number), _) => {
+                let is_multicast = datagram.via == Via::Group && !cx.config.unicast;
+                let translation = &mut self.translations[number];
+                let Some(public) =
+                    translation.outbound(datagram.from, datagram.address, is_multicast)
+                else {
+                    return false;
+                };
+
+                if public != datagram.from {
+                    datagram.from = public;
+                    cx.checkers[0].client_sends(public, &datagram.packet);
+                }
+                true
+            }
+            (_, Party::Client(number)) => self.translations[number].admits(
+                client_address(number),
+                datagram.from,
+                datagram.address,
+            ),
+            _ => true,
+        }
+    }
+
+    /// Whether `address` is a former address of host `id`. The third octet counts the host's moves.
     fn has_moved_from(&self, id: u16, address: Address) -> bool {
         octets(address)[2] != octets(self.routes[slot(id)].peers)[2]
     }
@@ -276,7 +284,6 @@ impl Fabric {
         }
     }
 
-    /// Queues a datagram on its receiver's link, or drops it if the queue is full.
     pub(crate) fn arrive(&mut self, datagram: Datagram, cx: &mut Context) {
         match self.transit.arrive(cx.now(), &datagram) {
             Some(at) => cx
@@ -295,12 +302,10 @@ impl Fabric {
         );
     }
 
-    /// Records a datagram's arrival and returns its sender. `is_heard` is whether a process is
-    /// listening.
     pub(crate) fn record_delivery(
         &mut self,
         datagram: &Datagram,
-        is_heard: bool,
+        is_listening: bool,
         cx: &mut Context,
     ) -> Party {
         let Datagram { id, to, what, .. } = *datagram;
@@ -309,7 +314,7 @@ impl Fabric {
         self.transit.count_delivery(now, from, datagram);
         cx.exchanges.received(datagram.position);
 
-        let fate = if is_heard {
+        let fate = if is_listening {
             Fate::Delivered(now)
         } else {
             Fate::Unheard(now)
@@ -337,8 +342,8 @@ impl Fabric {
             return Some(datagram);
         };
 
-        let (opened, found) = seals.open(cx.now(), date, &datagram);
-        cx.judge(found);
+        let (opened, verdict) = seals.open(cx.now(), date, &datagram);
+        cx.judge(verdict);
         if opened.is_none() && datagram.what == "feedback" {
             cx.tally.count("feedback_refused");
         }
@@ -349,8 +354,8 @@ impl Fabric {
 
     /// Sends the protector's own responses to `datagram`, such as challenges.
     fn send_control_packets(&mut self, datagram: &Datagram, date: WallTime, cx: &mut Context) {
-        let me = datagram.to;
-        let source = match me {
+        let receiver = datagram.to;
+        let source = match receiver {
             Party::Node(_) if datagram.address.port() == START_PORT => datagram.address,
             Party::Node(id) if datagram.address.port() == PEER_PORT => self.routes[slot(id)].peers,
             Party::Node(id) => self.routes[slot(id)].requests,
@@ -363,19 +368,19 @@ impl Fabric {
                 to,
                 packet,
                 verdict,
-            }) = seals.poll_control(me, date)
+            }) = seals.poll_control(receiver, date)
         {
             cx.judge(verdict);
             let mut control = Datagram::new(
                 cx.now(),
-                (me, source),
+                (receiver, source),
                 (cx.party(to), to),
                 Via::Unicast,
                 packet.clone(),
             );
             control.what = "protector";
             control.sealed = Some(Box::new(packet));
-            self.launch(me, control, cx);
+            self.launch(receiver, control, cx);
         }
     }
 }

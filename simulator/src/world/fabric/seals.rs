@@ -4,8 +4,8 @@
 //! its network thread, and half the time another for its apply thread. Operators and even-numbered
 //! clients hold the cluster's key file, while other clients have their own keys.
 //!
-//! Protectors see their machine's time of day plus a private offset, which lets a run reach the
-//! times at which salts are renewed and forgotten.
+//! Protectors see their machine's time of day plus an offset. Shifting that offset lets a short run
+//! cover the renewal and expiry of salts.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,6 @@ const REQUESTS: usize = 0;
 /// A node's peer socket. The next index is its multicast counterpart.
 const PEERS: usize = 2;
 
-/// The thread that sends a datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Thread {
     /// The receiving thread, and the only one in processes other than nodes.
@@ -53,24 +52,18 @@ pub(crate) enum Thread {
 /// The key files and packet protectors of all machines.
 #[derive(Debug)]
 pub struct Seals {
-    /// The operator's key file.
     secrets: ClusterSecrets,
-    /// Rotation steps applied to `secrets`.
     steps: u32,
-    /// The cluster's original key file.
     first: ClusterSecrets,
     machines: BTreeMap<Party, Machine>,
-    /// Generates secrets, seeds and nonces.
     rng: SmallRng,
     has_multicast: bool,
     window_max: Option<u64>,
     salt_packets_max: Option<u32>,
     first_operator: usize,
     frontend: Option<Address>,
-    /// Datagrams waiting to be sealed as one batch.
     outbox: Vec<Datagram>,
     checker: SealedPackets,
-    /// Counters of replaced protectors.
     ended: CounterTotals,
 }
 
@@ -78,9 +71,7 @@ pub struct Seals {
 struct Machine {
     /// The source of this machine's key file, or `None` for the original.
     file: Option<ClusterSecrets>,
-    /// Rotation steps included in `file`.
     steps: u32,
-    /// Rotation steps in the file that the latest process read.
     steps_read: u32,
     /// Microseconds added to the time that protectors see.
     clock_error: i64,
@@ -88,7 +79,6 @@ struct Machine {
     protectors: Vec<Protector>,
     /// The key number that this machine's client seals requests with.
     client_key: u32,
-    /// A client's key switch in progress.
     change: Option<KeyChange>,
 }
 
@@ -98,7 +88,6 @@ struct Protector {
     core: PacketProtector,
 }
 
-/// A message from one protector to another.
 pub(super) struct ControlPacket {
     pub(super) to: Address,
     pub(super) packet: Bytes,
@@ -138,8 +127,7 @@ impl Seals {
     /// Rotates the operator's key file by one step. Machines get it from
     /// [`ClusterMut::install_keys`](crate::world::ClusterMut::install_keys).
     ///
-    /// # Errors
-    /// Returns the expected step if `step` is out of order.
+    /// Fails with the expected step if `step` is out of order.
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
         self.secrets
             .rotate(step, || Secret::new(self.rng.random()))?;
@@ -189,7 +177,6 @@ impl Seals {
         machine.steps = self.steps;
     }
 
-    /// Starts a switch that [`follow_key`](Self::follow_key) completes.
     pub(crate) fn begin_key_change(&mut self, client: usize) {
         self.machines
             .entry(Party::Client(client))
@@ -198,15 +185,18 @@ impl Seals {
             .get_or_insert_default();
     }
 
-    /// Gives a process new protectors. `addresses` is set only for a running node.
+    /// Replaces a party's protectors with new ones for its role, using the machine's current key
+    /// file. `addresses` is set only for a running node.
     pub(crate) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
         let secrets = machine.file.as_ref().unwrap_or(&self.first);
         let now = machine.time(date);
+
         for protector in machine.protectors.drain(..) {
             add_protector(&mut self.ended, protector.core.counters());
         }
 
+        // A node's apply thread may have its own protector.
         let threads = match addresses {
             Some(_) => self.rng.random_range(1..=2),
             None => 1,
@@ -255,6 +245,7 @@ impl Seals {
             self.checker.set_rotation_steps(id, machine.steps);
             machine.protectors.push(Protector { id, core });
         }
+
         machine.steps_read = machine.steps;
     }
 
@@ -276,13 +267,13 @@ impl Seals {
 
         let secrets = machine.file.as_ref().unwrap_or(&self.first);
         let keys = client_keys(secrets, number, self.first_operator);
-        let owns_session = keys.request.name.number() == machine.client_key;
-        if !owns_session && !change.is_drained(now, client, false) {
+        let is_same_key = keys.request.name.number() == machine.client_key;
+        if !is_same_key && !change.is_drained(now, client, false) {
             return change.due();
         }
 
         machine.change = None;
-        client.end_key_change(owns_session);
+        client.end_key_change(is_same_key);
         self.start(Party::Client(number), None, date);
         Instant::FAR_FUTURE
     }
@@ -295,6 +286,7 @@ impl Seals {
         }
     }
 
+    /// Tells a node's protector how many receivers its multicasts have.
     pub(crate) fn set_members(&mut self, id: u16, count: usize) {
         if let Some(protector) = self.protector_of(id) {
             protector.set_audience(REQUESTS + 1, count);
@@ -338,7 +330,8 @@ impl Seals {
         let Protector { id, core } = protector.expect("a process that sends has a protector");
         core.seal_all(batch, &mut datagrams);
 
-        // A gateway or router forwards requests under their clients' seals.
+        // Check each distinct ciphertext once. Skip requests that a gateway or router forwards,
+        // since those keep their clients' seals.
         let verdict = datagrams
             .chunk_by(|a, b| is_same_buffer(a.wire(), b.wire()))
             .filter(|copies| party != Party::Gateway || copies[0].what != "request")
@@ -355,22 +348,19 @@ impl Seals {
         (datagrams, verdict)
     }
 
-    /// Returns the plaintext, unless the protector rejects or consumes the datagram, and the
-    /// checker's verdict.
+    /// Unseals a datagram with its receiver's protector. Returns the plaintext, unless the
+    /// protector rejects or consumes the datagram, and the checker's verdict.
     pub(crate) fn open(
         &mut self,
         now: Instant,
         date: WallTime,
         sealed: &Datagram,
     ) -> (Option<Datagram>, checkers::Result) {
-        let offset = if sealed.via == Via::Group && self.has_multicast {
-            1
-        } else {
-            0
-        };
+        let is_multicast = sealed.via == Via::Group && self.has_multicast;
+        let multicast_offset = if is_multicast { 1 } else { 0 };
         let socket = match sealed.to {
-            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + offset,
-            Party::Node(_) | Party::Aggregator(_) => offset,
+            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + multicast_offset,
+            Party::Node(_) | Party::Aggregator(_) => REQUESTS + multicast_offset,
             _ => 0,
         };
         let machine = self
@@ -381,9 +371,9 @@ impl Seals {
 
         let mut bytes = sealed.wire().to_vec();
         let Protector { id, core } = &mut machine.protectors[0];
-        let unknown_keys = core.counters().packets_refused_unknown_key;
+        let unknown_keys_before = core.counters().packets_refused_unknown_key;
         let Some(range) = core.open(time, socket, sealed.from, &mut bytes) else {
-            let is_key_unknown = core.counters().packets_refused_unknown_key > unknown_keys;
+            let is_key_unknown = core.counters().packets_refused_unknown_key > unknown_keys_before;
             if is_key_unknown && !sealed.is_corrupt {
                 return (None, self.checker.check_unknown_key(*id, sealed.wire()));
             }
@@ -401,7 +391,8 @@ impl Seals {
         (Some(opened), verdict)
     }
 
-    /// The packet must be sent from the port on which the last datagram arrived.
+    /// Takes the next control packet, such as a challenge, from a party's protector. It must be
+    /// sent from the port on which the last datagram arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<ControlPacket> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.time(date);
@@ -452,6 +443,7 @@ fn is_same_buffer(one: &[u8], other: &[u8]) -> bool {
     std::ptr::eq(one, other)
 }
 
+/// Operators and even-numbered clients use the owner's key, and the other clients their own.
 fn client_keys(secrets: &ClusterSecrets, number: usize, first_operator: usize) -> ClientKeys {
     if number.is_multiple_of(2) || number >= first_operator {
         secrets.owner()

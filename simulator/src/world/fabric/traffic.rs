@@ -1,5 +1,3 @@
-//! Traffic statistics.
-
 use crate::flight::{KINDS, Party};
 
 /// What happened to the datagrams of one kind. A multicast counts once per receiver.
@@ -51,11 +49,11 @@ impl Traffic {
         KINDS.into_iter().map(|(name, _)| name).zip(self.fates)
     }
 
-    /// `number` increases in send order.
-    pub(super) fn delivered(&mut self, from: Party, to: Party, number: u64, what: &str) {
-        let newest = slot(slot(&mut self.newest, from), to);
-        let is_late = number < *newest;
-        *newest = number.max(*newest);
+    /// Counts a delivery, and whether it was overtaken. Datagram ids increase in send order.
+    pub(super) fn delivered(&mut self, from: Party, to: Party, id: u64, what: &str) {
+        let newest_id = slot(slot(&mut self.newest, from), to);
+        let is_late = id < *newest_id;
+        *newest_id = id.max(*newest_id);
 
         let fates = self.of(what);
         fates.delivered += 1;
@@ -76,7 +74,9 @@ impl Traffic {
     }
 }
 
-fn slot<T: Default>(all: &mut Vec<T>, party: Party) -> &mut T {
+/// Returns a party's entry in `table`, growing it as needed. Nodes, clients and aggregators are
+/// interleaved, because their counts aren't known here.
+fn slot<T: Default>(table: &mut Vec<T>, party: Party) -> &mut T {
     let index = match party {
         Party::Raw => 0,
         Party::Gateway => 1,
@@ -84,10 +84,10 @@ fn slot<T: Default>(all: &mut Vec<T>, party: Party) -> &mut T {
         Party::Client(number) => 3 + 3 * number,
         Party::Aggregator(number) => 4 + 3 * usize::from(number),
     };
-    if all.len() <= index {
-        all.resize_with(index + 1, T::default);
+    if table.len() <= index {
+        table.resize_with(index + 1, T::default);
     }
-    &mut all[index]
+    &mut table[index]
 }
 
 #[cfg(test)]

@@ -30,15 +30,12 @@ pub struct Transit {
     network: Network,
     seed: u64,
     corruption: SmallRng,
-    /// The first client link. Links are ordered: nodes, clients, aggregators, gateway.
     client_links: usize,
     aggregator_links: usize,
     rules: Vec<Rule>,
     last_rule: u64,
-    /// Blocked (sender, receiver) pairs.
     blocked: BTreeSet<(Party, Party)>,
     traffic: Traffic,
-    /// Counts each receiver and duplicate separately.
     sent: u64,
     departed: traffic::Sent,
     delivered: u64,
@@ -155,8 +152,9 @@ impl Transit {
         self.network.depart(now, link, len)
     }
 
-    /// Drops a [departed](Self::depart) datagram or schedules its arrival. `is_reachable` is false
-    /// if a NAT or stale address is in the way.
+    /// Applies corruption, loss, drop rules and partitions to a [departed](Self::depart) datagram,
+    /// and schedules its arrival if it survives. `is_reachable` is false if a NAT or stale address
+    /// is in the way.
     pub(super) fn cross(
         &mut self,
         departed: Option<Instant>,
@@ -181,11 +179,11 @@ impl Transit {
         let to = datagram.to;
         let flight = datagram.flight(now, from);
         let addresses = [datagram.from, datagram.address];
-        let how = Sent {
+        let effects = Sent {
             corrupted: datagram.is_corrupt,
             ..Sent::default()
         };
-        let id = self.assign_id(&flight, addresses, how, observer);
+        let id = self.assign_id(&flight, addresses, effects, observer);
 
         // Consume the same randomness whatever the rules decide, so that a rule doesn't perturb the
         // rest of the run.
@@ -194,7 +192,7 @@ impl Transit {
             self.link_of(from),
             self.link_of(to),
         );
-        let is_ruled_out = self.rules.iter_mut().any(|rule| (rule.drops)(&flight));
+        let is_dropped_by_rule = self.rules.iter_mut().any(|rule| (rule.drops)(&flight));
 
         let faults = observer.faults_mut();
         let loss = if departed.is_none() {
@@ -203,7 +201,7 @@ impl Transit {
         } else if lost && from != to {
             faults.lost += 1;
             Some(Fate::Lost(now))
-        } else if is_ruled_out || !is_reachable || self.is_blocked(from, to) {
+        } else if is_dropped_by_rule || !is_reachable || self.is_blocked(from, to) {
             faults.cut += 1;
             Some(Fate::Cut(now))
         } else {
@@ -224,7 +222,7 @@ impl Transit {
         }
 
         let has_link = from != to && self.network.has_links() && self.link_of(to).is_some();
-        let event = if has_link {
+        let arrival_event = if has_link {
             ScheduledEvent::Arrive
         } else {
             ScheduledEvent::Deliver
@@ -232,17 +230,19 @@ impl Transit {
         if let Some(copy_at) = copy_at {
             observer.faults_mut().duplicated += 1;
             self.traffic.of(kind).duplicated += 1;
-            let how = Sent {
+            let effects = Sent {
                 copy_of: Some(id),
-                ..how
+                ..effects
             };
             let mut copy = datagram.copy_for(to, datagram.address);
-            copy.id = self.assign_id(&flight, addresses, how, observer);
-            event_queue.schedule(copy_at, event(copy));
+            copy.id = self.assign_id(&flight, addresses, effects, observer);
+            event_queue.schedule(copy_at, arrival_event(copy));
         }
-        event_queue.schedule(at, event(Datagram { id, ..datagram }));
+        event_queue.schedule(at, arrival_event(Datagram { id, ..datagram }));
     }
 
+    /// Flips a bit in a datagram, or may truncate a sealed one. Uses its own random stream, so that
+    /// other datagrams are unaffected.
     fn corrupt(&self, now: Instant, from: Party, datagram: &mut Datagram) {
         let rng = &mut stream(self.seed, "bit", self.sent);
         if let Some(sealed) = &mut datagram.sealed {
@@ -254,7 +254,6 @@ impl Transit {
         datagram.is_corrupt = true;
     }
 
-    /// Delivers a datagram immediately, bypassing all faults.
     pub(super) fn bypass(
         &mut self,
         from: Party,
@@ -279,7 +278,6 @@ impl Transit {
         self.network.arrive(now, link, datagram.wire().len())
     }
 
-    /// Records a drop at the receiver's queue or socket.
     pub(super) fn overflowed(
         &mut self,
         now: Instant,
@@ -304,17 +302,18 @@ impl Transit {
         );
     }
 
-    /// Counts a delivery and adds it to the trace.
     pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
-        let (words, rest) = datagram.wire().as_chunks::<8>();
-        let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());
-        let body = words
-            .iter()
-            .fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
-        let tail = rest
+        let (words, remainder) = datagram.wire().as_chunks::<8>();
+        let last_word = remainder
             .iter()
             .fold(0, |word, byte| word << 8 | u64::from(*byte));
-        self.trace = mix(body, tail);
+        let mut hash = mix(self.trace, now.as_nanos());
+        hash = mix(hash, datagram.address.word());
+        for word in words {
+            hash = mix(hash, u64::from_be_bytes(*word));
+        }
+        self.trace = mix(hash, last_word);
+
         self.delivered += 1;
         let what = if datagram.is_corrupt {
             "garbage"
@@ -324,17 +323,16 @@ impl Transit {
         self.traffic.delivered(from, datagram.to, datagram.id, what);
     }
 
-    /// Also adds the datagram to the recording.
     fn assign_id(
         &mut self,
         flight: &Flight<'_>,
         addresses: [Address; 2],
-        how: Sent,
+        effects: Sent,
         observer: &mut Observer,
     ) -> u64 {
         self.sent += 1;
         if let Some(recording) = observer.recording() {
-            recording.sent(self.sent, flight, addresses, how);
+            recording.sent(self.sent, flight, addresses, effects);
         }
         self.sent
     }
@@ -356,29 +354,32 @@ fn mix(hash: u64, word: u64) -> u64 {
         .rotate_left(23)
 }
 
-/// See [`NetworkConfig::corrupt`].
+/// Flips one of the bits in a plaintext packet that the protocol must check; see
+/// [`NetworkConfig::corrupt`].
 fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
-    const MAGIC: std::ops::Range<usize> = 0..8;
-    const KIND: std::ops::Range<usize> = 16..20;
-    const ACK: u8 = 3;
-    const INTERNAL: u8 = 7;
-    const ENVELOPE_END: usize = 8 * (8 + hovercraft_core::message::ENVELOPE_LEN);
+    // Bits are numbered from the left.
+    const MAGIC_BITS: std::ops::Range<usize> = 0..8;
+    const KIND_BITS: std::ops::Range<usize> = 16..20;
+    const ENVELOPE_END_BIT: usize = 8 * (8 + hovercraft_core::message::ENVELOPE_LEN);
+    const KIND_ACK: u8 = 3;
+    const KIND_INTERNAL: u8 = 7;
 
     if packet.len() < 8 {
         return packet;
     }
 
-    let fetched = packet[2] >> 4 == INTERNAL
-        && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
+    let kind = packet[2] >> 4;
+    let bit_len = packet.len() * 8;
+    let is_fetch_traffic =
+        kind == KIND_INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
     let bit = match rng.random_range(0..3) {
-        0 if fetched && packet.len() * 8 > ENVELOPE_END => {
-            rng.random_range(ENVELOPE_END..packet.len() * 8)
+        0 if is_fetch_traffic && bit_len > ENVELOPE_END_BIT => {
+            rng.random_range(ENVELOPE_END_BIT..bit_len)
         }
-        1 => rng.random_range(MAGIC),
-        // One flip can turn an ACK into a valid response, and the published format can't tell.
-        _ if packet[2] >> 4 == ACK => rng.random_range(MAGIC),
-        // The byte's upper nibble, since bits are numbered from the left.
-        _ => rng.random_range(KIND),
+        1 => rng.random_range(MAGIC_BITS),
+        // One flip can turn an ACK into a valid response, which the wire format can't detect.
+        _ if kind == KIND_ACK => rng.random_range(MAGIC_BITS),
+        _ => rng.random_range(KIND_BITS),
     };
 
     let mut bytes = packet.to_vec();

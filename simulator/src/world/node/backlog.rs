@@ -1,5 +1,3 @@
-//! Input queued for a busy or paused node.
-
 use std::mem::take;
 
 use hovercraft_core::MemberId;
@@ -14,16 +12,13 @@ use crate::world::time::event_queue::Notice;
 #[derive(Default)]
 pub(super) struct Backlog {
     is_paused: bool,
-    /// Datagrams with their arrival times.
     sockets: Sockets<(Datagram, Instant)>,
     is_reading: bool,
     /// When the CPU finishes the last batch, and so the earliest start of the next read.
     busy_until: Instant,
     /// Incremented per process, so that a new one doesn't complete its predecessor's read.
     generation: u64,
-    /// Indexed by [`Notice`].
     notices: [bool; 2],
-    /// Members that exited, with their boot ids.
     exits: Vec<(MemberId, u64)>,
 }
 
@@ -42,7 +37,6 @@ impl Backlog {
         take(&mut self.is_paused)
     }
 
-    /// Discards everything when the process exits.
     pub(super) fn clear(&mut self) {
         *self = Self {
             generation: self.generation + 1,
@@ -119,7 +113,6 @@ impl Backlog {
         take(&mut self.notices[notice as usize])
     }
 
-    /// Like [`defer`](Self::defer), for a peer's exit.
     pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
         if self.is_paused {
             self.exits.push((member, boot_id));

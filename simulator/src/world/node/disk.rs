@@ -1,5 +1,3 @@
-//! Faults and operator actions on a node's disk.
-
 use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
 use hovercraft_core::snapshot::Opened;
@@ -54,20 +52,14 @@ impl<'a> DiskMut<'a> {
         }
     }
 
-    /// Damages a stopped node's store so that its term and vote are lost.
-    ///
-    /// # Panics
-    /// If the node is running or has no disk.
+    /// Damages a stopped, durable node's store so that its term and vote are lost.
     pub fn break_store(&mut self, damage: StoreDamage) {
         self.cx.tally.count("stores_broken");
         self.nodes[self.id].volume_mut().break_store(damage);
     }
 
-    /// Rolls a stopped node's data back to `copy`, so it forgets any later votes and acknowledged
-    /// entries.
-    ///
-    /// # Panics
-    /// If the node is running or has no disk.
+    /// Rolls a stopped, durable node's data back to `copy`, so it forgets any later votes and
+    /// acknowledged entries.
     pub fn roll_back(&mut self, copy: DataCopy) {
         let host = &mut self.nodes[self.id];
         host.put_back(copy);
@@ -77,10 +69,8 @@ impl<'a> DiskMut<'a> {
         self.cx.observer.faults_mut().rollbacks += 1;
     }
 
-    /// Kills a durable node and removes its volume, as if the machine had booted without it.
-    ///
-    /// # Panics
-    /// If the node has no stored data.
+    /// Kills a node that has stored data and removes its volume, as if the machine had booted
+    /// without it.
     pub fn unmount(&mut self) -> Unmounted {
         self.nodes.kill(self.id, self.cx);
 
@@ -111,12 +101,13 @@ impl<'a> DiskMut<'a> {
         self.cx.config.left_behind.remove(&self.id);
     }
 
-    /// Runs `cluster restore` on an idle host, for a new cluster of the nodes in `all`. With
-    /// `may_crash`, the command dies after a random number of file changes.
-    pub fn restore(&mut self, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
+    /// Runs `cluster restore` on an idle host, for a new cluster of `voters`. With `may_crash`, the
+    /// command dies after a random number of file changes.
+    pub fn restore(&mut self, voters: &[u16], backup: Opened, may_crash: bool) -> Restoration {
         let host = &mut self.nodes[self.id];
-        let first = Membership::of_voters(all.iter().map(|id| (member(*id), addresses(*id))));
-        let restoration = host.volume_mut().restore(backup, &first, may_crash);
+        let membership =
+            Membership::of_voters(voters.iter().map(|id| (member(*id), addresses(*id))));
+        let restoration = host.volume_mut().restore(backup, &membership, may_crash);
 
         match restoration.clone() {
             Restoration::Complete(identity) => {

@@ -1,5 +1,3 @@
-//! Drives a running node.
-
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{Destination, Node, NodeId, Output};
@@ -19,7 +17,6 @@ use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::Notice;
 
-/// How many entries a new leader must be behind for `leaders_with_much_shorter_log`.
 const LONG_TAIL: u64 = 16;
 
 pub(super) struct Driver<'a> {
@@ -29,7 +26,6 @@ pub(super) struct Driver<'a> {
     cx: &'a mut Context,
 }
 
-/// Follow-up work after [`Driver::drive`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(super) enum Next {
@@ -85,8 +81,8 @@ impl<'a> Driver<'a> {
                 .received(NodeId(self.id), &envelope, &message);
         }
 
-        // Only at the start of a batch, because an earlier datagram may have stopped the node, and
-        // a stopped node counts nothing.
+        // Attack only at the start of a batch. An earlier datagram may have stopped the node, which
+        // then wouldn't count the invalid messages.
         if let Some(imposter) = self.fabric.imposter_mut()
             && datagram.address.port() == PEER_PORT
             && is_first_of_batch
@@ -129,6 +125,7 @@ impl<'a> Driver<'a> {
         }
         self.fabric.flush(me, Thread::Network, date, self.cx);
 
+        // The applier's packets leave from the apply thread, stamped with the node's load.
         for (to, packet) in drained.replies {
             let packet = r2p2::wire::stamp(local, load, packet);
             self.send(Output::Client { to, packet });
@@ -150,7 +147,6 @@ impl<'a> Driver<'a> {
         Next::Nothing
     }
 
-    /// Records the node's progress, cluster and role changes.
     fn observe(&mut self) {
         let host = &mut self.nodes[self.id];
         if let Some(node) = host.node() {
@@ -173,13 +169,13 @@ impl<'a> Driver<'a> {
 
     /// Counts new leaders that will have to overwrite the tail of a longer log.
     fn count_longer_logs(&mut self) {
-        let last = |host: &Host| host.node().map_or(0, |node| node.consensus().log().last());
-        let longest = self.nodes.iter().map(last).max().unwrap_or_default();
-        let excess = longest - last(&self.nodes[self.id]);
-        if excess > 0 {
+        let last_index = |host: &Host| host.node().map_or(0, |node| node.consensus().log().last());
+        let longest = self.nodes.iter().map(last_index).max().unwrap_or_default();
+        let deficit = longest - last_index(&self.nodes[self.id]);
+        if deficit > 0 {
             self.cx.tally.count("leaders_with_shorter_log");
         }
-        if excess >= LONG_TAIL {
+        if deficit >= LONG_TAIL {
             self.cx.tally.count("leaders_with_much_shorter_log");
         }
     }
@@ -195,11 +191,11 @@ impl<'a> Driver<'a> {
                 packet,
             } if self.cx.config.unicast => {
                 let peers = host.others().to_vec();
-                for at in peers.into_iter().chain(self.cx.config.node.aggregator) {
+                for to in peers.into_iter().chain(self.cx.config.node.aggregator) {
                     host.count_sent();
                     self.fabric.transmit(
                         (me, addresses.peers),
-                        at,
+                        to,
                         Via::Group,
                         packet.clone(),
                         self.cx,
@@ -230,15 +226,14 @@ impl<'a> Driver<'a> {
         host.count_sent();
     }
 
-    /// Handles a node that exited on its own.
     fn stop(&mut self, reason: StopReason) -> Next {
         self.cx
             .record_with(EventKind::Stopped(self.id), || reason.to_string());
-        let found = self
+        let verdict = self
             .cx
             .checkers_of(self.id)
             .stopped(NodeId(self.id), &reason);
-        self.cx.judge(found);
+        self.cx.judge(verdict);
         if matches!(reason, StopReason::Incompatible(_)) {
             self.cx.tally.count("builds_refused");
         }

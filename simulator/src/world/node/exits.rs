@@ -17,17 +17,15 @@ pub struct ExitDetectionConfig {
     pub never: f64,
 }
 
-/// Usual detection delay, in microseconds.
 const SOON: std::ops::Range<u64> = 50..400;
-/// Late detection delay, in microseconds.
 const LATE: std::ops::Range<u64> = 400..300_000;
 
 impl ExitDetectionConfig {
-    /// Returns `None` if the exit goes undetected.
+    /// Samples how long a node takes to detect an exit, or returns `None` if it never does.
     pub(super) fn sample_delay(self, rng: &mut SmallRng) -> Option<Duration> {
-        let never = rng.random_bool(self.never);
-        let late = rng.random_bool(self.late);
-        let delay = Duration::from_micros(rng.random_range(if late { LATE } else { SOON }));
-        if never { None } else { Some(delay) }
+        let is_undetected = rng.random_bool(self.never);
+        let is_late = rng.random_bool(self.late);
+        let delay = Duration::from_micros(rng.random_range(if is_late { LATE } else { SOON }));
+        if is_undetected { None } else { Some(delay) }
     }
 }

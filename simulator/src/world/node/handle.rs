@@ -1,5 +1,3 @@
-//! Faults, commands and events for a single node.
-
 use std::time::Duration;
 
 use hovercraft_admin::start::{Socket, Startup, Write};
@@ -49,9 +47,9 @@ impl<'a> NodeMut<'a> {
 
     /// Starts a stopped node, immediately resuming from its stored data if it has any.
     ///
-    /// An initial member without data gets its original identity with a new boot id. For a real
-    /// node that takes a second restore, and then only its peers keep it out. Use
-    /// [`start_with`](Self::start_with) to wait for admission instead.
+    /// An initial member without data gets its original identity with a new boot id, so that only
+    /// its peers can keep it out. In production, this happens only if a backup is restored twice.
+    /// Use [`start_with`](Self::start_with) to wait for admission instead.
     pub fn start(&mut self) {
         let config = &self.cx.config;
         let host = &mut self.nodes[self.id];
@@ -89,8 +87,8 @@ impl<'a> NodeMut<'a> {
         let id = self.id;
         let me = startup.identity.member;
         let now = self.cx.now();
-        let found = self.cx.checkers_of(id).starts(&startup);
-        self.cx.judge(found);
+        let verdict = self.cx.checkers_of(id).starts(&startup);
+        self.cx.judge(verdict);
 
         if !startup.is_stored && startup.identity.membership.epoch > 1 {
             self.cx.observer.faults_mut().admissions += 1;
@@ -105,12 +103,12 @@ impl<'a> NodeMut<'a> {
             self.cx.observer.faults_mut().restarts += 1;
         }
         if started.is_new_build {
-            let number = host.program();
-            let version = self.cx.programs[number].versions().version();
+            let build = host.program();
+            let version = self.cx.programs[build].versions().version();
             self.cx.tally.count("builds_replaced");
             self.cx.record(EventKind::Installed {
                 id,
-                number,
+                number: build,
                 version,
             });
         }
@@ -162,6 +160,7 @@ impl<'a> NodeMut<'a> {
         }
         self.cx.record(EventKind::Resumed(id));
 
+        // Deliver everything that was held back during the pause.
         for notice in [Notice::Synced, Notice::SnapshotStoreDone] {
             if self.nodes[id].backlog().take_deferred(notice) {
                 self.end_storage_work(self.nodes[id].starts(), notice);
@@ -241,9 +240,6 @@ impl<'a> NodeMut<'a> {
     }
 
     /// Lets the node continue alone after losing its majority.
-    ///
-    /// # Errors
-    /// See [`CommandError`].
     pub fn recover(&mut self) -> Result<(), CommandError> {
         self.cx.lineage.permit();
         self.call(Node::recover)
@@ -301,28 +297,31 @@ impl<'a> NodeMut<'a> {
         self.announce_address(self.id);
     }
 
-    /// Tells the node the current address of node `of`, like a name server.
-    pub fn announce_address(&mut self, of: u16) {
-        let addresses = self.nodes[of].addresses();
+    /// Tells the node the current address of node `peer`, like a name server.
+    pub fn announce_address(&mut self, peer: u16) {
+        let addresses = self.nodes[peer].addresses();
         let Some(node) = self.nodes[self.id].node_mut() else {
             return;
         };
 
-        if of == self.id
+        if peer == self.id
             && let Some(seals) = self.fabric.seals_mut()
         {
-            seals.set_addresses(of, addresses);
+            seals.set_addresses(peer, addresses);
         }
-        node.handle_address(NodeId(of), &[addresses]);
+        node.handle_address(NodeId(peer), &[addresses]);
     }
 
+    /// Routes a datagram to the startup code if that is listening on its port, and otherwise to the
+    /// node.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
         // With seals, a starting process has only an operator's protector.
-        let starter_listens = self.nodes[self.id].is_starting() && self.fabric.seals().is_none();
+        let is_starter_listening =
+            self.nodes[self.id].is_starting() && self.fabric.seals().is_none();
         let socket = match (datagram.address.port(), datagram.via) {
             (START_PORT, _) => None,
-            (PEER_PORT, _) if starter_listens => Some(Socket::Peers),
-            (_, Via::Unicast) if starter_listens => Some(Socket::Requests),
+            (PEER_PORT, _) if is_starter_listening => Some(Socket::Peers),
+            (_, Via::Unicast) if is_starter_listening => Some(Socket::Requests),
             _ => {
                 self.read_or_queue(datagram);
                 return;
@@ -342,8 +341,10 @@ impl<'a> NodeMut<'a> {
         } = *self.fabric.transit().config();
         let now = self.cx.now();
         let host = &mut self.nodes[self.id];
-        if host.node().is_none() || (host.reads_instantly(processing) && host.backlog().is_idle()) {
-            self.driver().receive(datagram, now, true);
+        let can_handle_now = host.reads_instantly(processing) && host.backlog().is_idle();
+        if host.node().is_none() || can_handle_now {
+            let is_first_of_batch = true;
+            self.driver().receive(datagram, now, is_first_of_batch);
             self.drive();
             return;
         }
@@ -354,6 +355,8 @@ impl<'a> NodeMut<'a> {
         self.begin_read();
     }
 
+    /// Schedules the next read from the node's sockets, unless it's paused, already reading, or has
+    /// nothing to read.
     fn begin_read(&mut self) {
         let host = &mut self.nodes[self.id];
         let Some(generation) = host.backlog().begin_read() else {
@@ -376,20 +379,25 @@ impl<'a> NodeMut<'a> {
             return;
         }
 
-        let before = self.nodes[id].packets();
-        for number in 0..self.cx.config.read_batch_max {
-            let Some((datagram, arrived)) = self.nodes[id].backlog().pop() else {
+        let packets_before = self.nodes[id].packets();
+        for position in 0..self.cx.config.read_batch_max {
+            let Some((datagram, arrived_at)) = self.nodes[id].backlog().pop() else {
                 break;
             };
-            if number > 0 {
-                let found = self.nodes[id].check_state(false, self.cx.checkers_of(id));
-                self.cx.judge(found);
+
+            let is_first_of_batch = position == 0;
+            if !is_first_of_batch {
+                // The node hasn't been polled since the previous datagram.
+                let is_settled = false;
+                let verdict = self.nodes[id].check_state(is_settled, self.cx.checkers_of(id));
+                self.cx.judge(verdict);
             }
-            self.driver().receive(datagram, arrived, number == 0);
+            self.driver()
+                .receive(datagram, arrived_at, is_first_of_batch);
         }
         self.drive();
 
-        self.nodes[id].charge(self.cx.now(), before);
+        self.nodes[id].charge(self.cx.now(), packets_before);
         self.begin_read();
     }
 
@@ -407,23 +415,22 @@ impl<'a> NodeMut<'a> {
         });
     }
 
-    /// Handles a timeout during startup.
     pub(crate) fn wake_starter(&mut self) {
         if let Some(startup) = self.launcher().drive() {
             self.run(startup);
         }
     }
 
-    /// Handles the closing of the connection between `member` and this host's `process`.
+    /// Notifies the node that its connection to `member` closed, unless a partition hides that.
+    /// `process` is the number of the local process that held the connection.
     pub(crate) fn handle_exit(&mut self, process: u64, member: MemberId, boot_id: u64) {
-        let is_cut = self
+        let is_partitioned = self
             .fabric
             .transit()
             .is_blocked(Party::Node(member.node().0), Party::Node(self.id));
         let host = &mut self.nodes[self.id];
 
-        // Only the process that held the connection sees it close.
-        if host.starts() != process || is_cut {
+        if host.starts() != process || is_partitioned {
             return;
         }
         if !host.backlog().defer_exit(member, boot_id) {
@@ -431,14 +438,12 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Completes a sync or snapshot store job started by `process`.
     pub(crate) fn end_storage_work(&mut self, process: u64, notice: Notice) {
         if self.nodes[self.id].end_storage_work(notice, process, &mut self.cx.event_queue) {
             self.drive();
         }
     }
 
-    /// Reports a slow service's progress to the node.
     pub(crate) fn report_applied(&mut self) {
         if self.nodes[self.id].report_applied(self.cx.now()) {
             self.drive();

@@ -1,5 +1,3 @@
-//! The machine that a node's processes run on.
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,13 +51,9 @@ pub struct Packets {
     pub received: u64,
 }
 
-/// The conditions in which a process started.
 pub(super) struct Started {
-    /// Whether it found data on disk.
     pub(super) has_data: bool,
-    /// Whether it still has everything that its predecessor persisted.
     pub(super) remembers: bool,
-    /// Whether its build differs from its predecessor's.
     pub(super) is_new_build: bool,
 }
 
@@ -69,44 +63,33 @@ pub(super) struct Started {
 pub struct Host {
     id: u16,
     process: Option<Process>,
-    /// A process that is still determining its identity.
     starter: Option<Starter>,
-    /// Startup attempts, including failed ones.
     launches: u64,
     /// Processes started so far, which is also the current one's number.
     starts: u64,
-    /// Index of the latest process's build.
     program: usize,
     boot_id: u64,
     /// The latest member to run here, and its initial membership.
     identity: Option<(MemberId, Membership)>,
     /// Whether that member lost its state, because its disk was replaced or it had none.
     is_gone: bool,
-    /// Whether the node is a router's worker.
     is_worker: bool,
     traces: Traces,
     stopped: Option<StopReason>,
     backlog: Backlog,
     timer: Timer,
     volume: Volume,
-    /// Whether the disk was rolled back since the last start.
     is_put_back: bool,
-    /// Total time skipped by [leaps](crate::world::ClocksMut::leap).
     leaped: Duration,
     settings: HostSettings,
     /// Outputs left before a planned crash.
     crash_after: Option<u32>,
-    /// Whether a [`ScheduledEvent::Applied`] is pending.
     is_report_pending: bool,
-    /// Address changes so far.
     moves: u8,
     packets: Packets,
-    /// The last role and term recorded for the current process.
     role: Option<(Role, Term)>,
-    /// Peer addresses of the other known members, for use without multicast.
     others: Vec<Address>,
     epoch: u64,
-    /// The newest position seen by an earlier process's local reads.
     read_locally: Position,
 }
 
@@ -219,19 +202,19 @@ impl Host {
         self.traces.identity()
     }
 
-    /// Whether the node's initial membership has it as the only voter, so that restarting with it
-    /// elects the node unilaterally.
+    /// Whether the node was the only voter in its initial membership, and would therefore elect
+    /// itself if restarted with it.
     pub fn started_as_sole_voter(&self) -> bool {
         self.identity
             .as_ref()
-            .is_some_and(|(me, first)| first.voters().eq([*me]))
+            .is_some_and(|(me, initial)| initial.voters().eq([*me]))
     }
 
     /// Whether the latest node here is an initial member.
     pub fn is_initial(&self) -> bool {
         self.identity
             .as_ref()
-            .is_some_and(|(_, first)| first.epoch == 1)
+            .is_some_and(|(_, initial)| initial.epoch == 1)
     }
 
     /// The epoch of the latest membership in the log, committed or not, even if the node is
@@ -267,7 +250,6 @@ impl Host {
         UnixTime::from_nanos(nanos.saturating_add_signed(self.settings.time_of_day_error))
     }
 
-    /// Advances the time of day and the uptime.
     pub(crate) fn leap(&mut self, by: Duration) {
         self.leaped += by;
     }
@@ -376,16 +358,16 @@ impl Host {
         self.processing(default).is_zero() && self.settings.datagram_time.is_zero()
     }
 
-    /// Whether the CPU is occupied with datagrams.
     fn is_busy(&self) -> bool {
         self.backlog.is_reading() && !self.settings.datagram_time.is_zero()
     }
 
-    /// Charges `datagram_time` for each datagram handled since `before`.
+    /// Keeps the CPU busy for `datagram_time` per datagram handled since the counts were `before`.
     pub(super) fn charge(&mut self, now: Instant, before: Packets) {
-        let count = self.packets.sent + self.packets.received - before.sent - before.received;
-        self.backlog
-            .occupy(now + self.settings.datagram_time * count as u32);
+        let sent = self.packets.sent - before.sent;
+        let received = self.packets.received - before.received;
+        let cpu_time = self.settings.datagram_time * (sent + received) as u32;
+        self.backlog.occupy(now + cpu_time);
     }
 
     pub(super) fn move_to_next_address(&mut self) {
@@ -410,13 +392,15 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) {
-        let number = u64::from(self.id) << 32 | self.launches;
-        let mut rng = stream(world.seed, "start", number);
+        let stream_number = u64::from(self.id) << 32 | self.launches;
+        let mut rng = stream(world.seed, "start", stream_number);
+
         let first = if world.router.is_some() {
             Membership::of_voters([(member(self.id), addresses(self.id))])
         } else {
             first_membership(world.nodes)
         };
+
         let config = StartConfig {
             group: world.node.group,
             node: NodeId(self.id),
@@ -439,7 +423,6 @@ impl Host {
         self.stopped = None;
     }
 
-    /// Applies a storage write made during startup.
     pub(crate) fn write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
             self.volume.replace(world, self.starts);
@@ -485,7 +468,8 @@ impl Host {
         self.is_put_back = true;
     }
 
-    /// Starts the node's process once its identity is known.
+    /// Starts the node's process from its stored data, building the node, its applier and their
+    /// checkers.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -502,8 +486,8 @@ impl Host {
         self.program = self.settings.program;
         let program = &programs[self.program];
 
-        let number = u64::from(self.id) << 32 | self.starts;
-        let mut rng = stream(world.seed, "node", number);
+        let stream_number = u64::from(self.id) << 32 | self.starts;
+        let mut rng = stream(world.seed, "node", stream_number);
         let seed = rng.random();
         let feedback_epoch = rng.random();
 
@@ -514,7 +498,7 @@ impl Host {
 
         let settings = self.replicated_settings(world, program);
         let service = program.make(self.id);
-        let config = NodeConfig {
+        let node_config = NodeConfig {
             allow_over_quota: service.quota_filter(),
             stale_store,
             seed,
@@ -523,19 +507,29 @@ impl Host {
             ..self.node_config(&identity, &settings, world, program)
         };
         let checkers = if world.checks {
-            Some(ProcessCheckers::new(&config, &stored))
+            Some(ProcessCheckers::new(&node_config, &stored))
         } else {
             None
         };
-        let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
+        let clock = Clock::start(
+            now,
+            world.clocks,
+            &mut stream(world.seed, "clock", stream_number),
+        );
         let node = self
             .volume
             .with_wal(|_, wal| {
-                Node::restart(clock.local(now), config, program.classifier(), stored, wal)
+                Node::restart(
+                    clock.local(now),
+                    node_config,
+                    program.classifier(),
+                    stored,
+                    wal,
+                )
             })
             .expect("synced data is complete");
 
-        let config = ApplierConfig {
+        let applier_config = ApplierConfig {
             settings,
             format: program.versions().own().format(),
             forwarders: world.node.forwarders.clone(),
@@ -544,16 +538,16 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let shadows = Shadows {
-            twin: new_twin(number, &config, world, program),
-            restored: new_restored(number, &config, world, program),
+            twin: new_twin(stream_number, &applier_config, world, program),
+            restored: new_restored(stream_number, &applier_config, world, program),
         };
-        let mut applier = Applier::new(service, config);
+        let mut applier = Applier::new(service, applier_config);
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
 
-        // Without the earlier log, only the leader knows how far reads had advanced, and it may be
-        // deposed.
+        // Local reads can be required not to go backwards across a restart only if the node kept
+        // its log.
         let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
         let newest_read = if has_earlier_log {
             self.read_locally
@@ -570,7 +564,7 @@ impl Host {
             self.settings.may_halt,
         );
         if world.varied_drivers {
-            process.randomize_driver(&mut stream(world.seed, "driver", number));
+            process.randomize_driver(&mut stream(world.seed, "driver", stream_number));
         }
 
         self.install_process(process, identity, clock);
@@ -639,9 +633,11 @@ impl Host {
             self.traces.follow(process.node());
             self.read_locally = process.local_reads().newest();
         }
+
         if reason.is_some() {
             self.stopped = reason;
         }
+
         self.backlog.clear();
         self.timer.clear();
         self.crash_after = None;
@@ -649,84 +645,79 @@ impl Host {
         self.process.take()
     }
 
-    /// `arrived` is when the datagram reached the socket.
+    /// Feeds a datagram to the running process. `arrived` is when it reached the socket.
     pub(super) fn receive(
         &mut self,
         now: Instant,
         arrived: Instant,
         datagram: &Datagram,
     ) -> checkers::Result {
-        let is_own = datagram.from == self.addresses().peers;
+        let is_loopback = datagram.from == self.addresses().peers;
         let Some(process) = &mut self.process else {
             return Ok(());
         };
 
         // A real socket needn't loop back its own multicasts, so don't count them.
-        if !is_own {
+        if !is_loopback {
             self.packets.received += 1;
         }
         let local = self.timer.local(now);
-        process.receive(local, local - now.since(arrived), datagram)
+        let local_arrival = local - now.since(arrived);
+        process.receive(local, local_arrival, datagram)
     }
 
-    /// Completes a sync or snapshot store job of process number `started`, and schedules the next
-    /// one. Returns `false` if that process is paused or gone.
+    /// Completes a sync or snapshot store job, and schedules the next one. Returns `false` if the
+    /// process that started the work is paused or gone.
     pub(super) fn end_storage_work(
         &mut self,
         notice: Notice,
-        started: u64,
+        process_number: u64,
         event_queue: &mut EventQueue,
     ) -> bool {
         let Some(process) = &mut self.process else {
             return false;
         };
-        if started != self.starts || self.backlog.defer(notice) {
+        if process_number != self.starts {
+            return false;
+        }
+        if self.backlog.defer(notice) {
             return false;
         }
 
         let now = self.timer.local(event_queue.now());
-        let next = match notice {
-            Notice::Synced => match self.volume.end_sync() {
-                Ok((number, next)) => {
-                    process.handle_persisted(now, number);
-                    next
+        let result = match notice {
+            Notice::Synced => self.volume.end_sync().map(|(batch_number, next_duration)| {
+                process.handle_persisted(now, batch_number);
+                next_duration
+            }),
+            Notice::SnapshotStoreDone => self.volume.end_job().map(|(event, next_duration)| {
+                if let Some(event) = event {
+                    process.node_mut().handle_snapshot_store(now, event);
                 }
-                Err(error) => {
-                    process.node_mut().handle_storage_error(error);
-                    None
-                }
-            },
-            Notice::SnapshotStoreDone => match self.volume.end_job() {
-                Ok((event, next)) => {
-                    if let Some(event) = event {
-                        process.node_mut().handle_snapshot_store(now, event);
-                    }
-                    next
-                }
-                Err(error) => {
-                    process.node_mut().handle_storage_error(error);
-                    None
-                }
-            },
+                next_duration
+            }),
         };
-        self.schedule_storage_work(notice, next, event_queue);
+
+        match result {
+            Ok(next_duration) => self.schedule_storage_work(notice, next_duration, event_queue),
+            Err(error) => process.node_mut().handle_storage_error(error),
+        }
         true
     }
 
-    /// `wait` is the duration of the work that just started, if any.
     pub(super) fn schedule_storage_work(
         &self,
         notice: Notice,
-        wait: Option<Duration>,
+        duration: Option<Duration>,
         event_queue: &mut EventQueue,
     ) {
-        if let Some(wait) = wait {
+        if let Some(duration) = duration {
             let event = ScheduledEvent::Stored {
                 id: self.id,
                 process: self.starts,
                 notice,
             };
-            event_queue.schedule_after(wait, event);
+            event_queue.schedule_after(duration, event);
         }
     }
 
@@ -742,7 +733,7 @@ impl Host {
         }
     }
 
-    /// Returns whether the report was delivered. A paused node gets a later one.
+    /// Delivers a scheduled progress report, and returns `false` if the node is paused or stopped.
     pub(super) fn report_applied(&mut self, now: Instant) -> bool {
         self.is_report_pending = false;
         if self.backlog.is_paused() {
@@ -755,18 +746,17 @@ impl Host {
         true
     }
 
-    /// Delivers a progress report that was deferred until the node's next input.
     pub(super) fn deliver_deferred_report(&mut self, now: Instant) {
         if let Some(process) = &mut self.process {
             process.deliver_deferred_report(self.timer.local(now));
         }
     }
 
-    /// Reports a small disk's free space to the node. `state` is the size of the largest snapshot
-    /// or table file on any disk so far.
-    pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
+    /// Reports a small disk's free space to the node. `largest_state` is the size of the largest
+    /// snapshot or table file on any disk so far.
+    pub(super) fn measure_disk(&mut self, now: Instant, largest_state: &mut u64) {
         let node = self.process.as_ref().map(Process::node);
-        if let Some(space) = self.volume.measure(now, node, state)
+        if let Some(space) = self.volume.measure(now, node, largest_state)
             && let Some(node) = self.node_mut()
         {
             node.handle_disk_space(space);
@@ -790,13 +780,15 @@ impl Host {
         drained
     }
 
+    /// Polls the node until it's idle, stops or crashes. Storage and service work is started here,
+    /// and packets are collected in `drained`.
     fn poll_outputs(
         &mut self,
         now: Instant,
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> End {
-        let rested = self.volume.rest_if_idle(now);
+        let idle_work = self.volume.rest_if_idle(now);
         let uptime = now.since(Instant::ZERO) + self.leaped;
         let time_of_day = self.time_of_day(now);
         let now = self.timer.local(now);
@@ -809,12 +801,13 @@ impl Host {
         }
 
         drained.judge(process.observe(now));
-        if let Err(error) = rested {
+        if let Err(error) = idle_work {
             process.node_mut().handle_storage_error(error);
         }
 
-        // A busy CPU acts only at the end of its batch. Otherwise every request that the service
-        // finishes would trigger a free Append.
+        // A node that is busy with a batch of datagrams isn't polled until the batch ends; only its
+        // service runs. Otherwise every finished request would trigger an Append that costs no CPU
+        // time.
         if is_busy {
             process.serve(now, self.volume.snapshot_store(), checkers, drained);
             process.end_batch(now, drained);
@@ -824,13 +817,14 @@ impl Host {
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = process.poll_output(now, self.volume.stored(), drained);
+            // Count down to a planned crash.
             if !matches!(output, Output::Timeout(..))
-                && let Some(left) = &mut self.crash_after
+                && let Some(outputs_left) = &mut self.crash_after
             {
-                if *left == 0 {
+                if *outputs_left == 0 {
                     return End::Crashed;
                 }
-                *left -= 1;
+                *outputs_left -= 1;
             }
 
             match output {
@@ -848,12 +842,12 @@ impl Host {
                 }
                 Output::SnapshotStore(work) => {
                     checkers.snapshot_stores(&work);
-                    let wait = self.volume.snapshot_store().push(Job::Work(work));
-                    drained.snapshot_store = drained.snapshot_store.or(wait);
+                    let duration = self.volume.snapshot_store().push(Job::Work(work));
+                    drained.snapshot_store = drained.snapshot_store.or(duration);
                 }
                 Output::Persist(batch) => {
-                    let wait = self.volume.submit(batch);
-                    drained.sync = drained.sync.or(wait);
+                    let duration = self.volume.submit(batch);
+                    drained.sync = drained.sync.or(duration);
                 }
                 Output::Members(members) => {
                     self.epoch = members.epoch;
@@ -907,7 +901,7 @@ impl Host {
         }
     }
 
-    /// `is_settled` means that the node has no more outputs.
+    /// Runs all checks on the node's current state. `is_settled` means that it has no more outputs.
     pub(super) fn check_state(
         &mut self,
         is_settled: bool,
@@ -930,6 +924,8 @@ impl Host {
             .check_persisted(process.node(), process.node().consensus().persisted())
     }
 
+    /// Checks the node's messages to its peers, including that they promise only what is on disk,
+    /// and its replies to clients.
     fn check_packets(
         &self,
         sends: &[Output],
@@ -944,15 +940,15 @@ impl Host {
             let Output::Peers { to, packet } = output else {
                 continue;
             };
-            let what = internal(packet);
-            if !Checkers::inspects(what) || what == "arm" {
+            let kind = internal(packet);
+            if !Checkers::inspects(kind) || kind == "arm" {
                 continue;
             }
 
             let parsed = message(packet);
             // Other messages may be fragmented, but a malformed ack would pass for packet loss.
             assert!(
-                parsed.is_some() || what != "append_ack",
+                parsed.is_some() || kind != "append_ack",
                 "n{} sends a malformed acknowledgement",
                 self.id
             );
@@ -1005,15 +1001,15 @@ impl Host {
     }
 }
 
-/// Picks a random worker count for a process's twin. There is no twin if the count is 0 or the
-/// service has no partitions.
+/// Creates a process's twin with a random number of workers. Returns `None` if that number is 0 or
+/// the service has no partitions.
 fn new_twin(
-    number: u64,
+    stream_number: u64,
     config: &ApplierConfig,
     world: &WorldConfig,
     program: &Program,
 ) -> Option<Twin> {
-    let mut rng = stream(world.seed, "workers", number);
+    let mut rng = stream(world.seed, "workers", stream_number);
     let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng)?;
     if !world.workers || workers == 0 {
         return None;
@@ -1029,7 +1025,7 @@ fn new_twin(
 }
 
 fn new_restored(
-    number: u64,
+    stream_number: u64,
     config: &ApplierConfig,
     world: &WorldConfig,
     program: &Program,
@@ -1037,7 +1033,7 @@ fn new_restored(
     if !world.restores {
         return None;
     }
-    let rng = stream(world.seed, "restored", number);
+    let rng = stream(world.seed, "restored", stream_number);
     Some(Restored::new(program.make(0), config.clone(), rng))
 }
 

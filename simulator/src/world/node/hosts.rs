@@ -1,11 +1,9 @@
-//! All node hosts.
-
 use std::ops::{Index, IndexMut};
 
 use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::{Addresses, Membership, Node, NodeId};
+use hovercraft_core::{Addresses, MemberId, Membership, Node, NodeId};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 
@@ -23,7 +21,6 @@ pub struct Nodes {
     /// The name server's records; empty until published.
     published: Vec<Addresses>,
     exit_delays: SmallRng,
-    /// Size of the largest snapshot or table file on any small disk so far.
     largest_state: u64,
 }
 
@@ -96,28 +93,31 @@ impl Nodes {
             return false;
         };
 
+        let has_stored_boot_id = |other: &MemberId| {
+            let Some(stored) = self[other.node().0].volume().stored() else {
+                return false;
+            };
+            stored.boot_ids.iter().any(|(id, _)| *id == member)
+        };
         members
             .members
             .keys()
             .filter(|other| **other != member)
-            .all(|other| {
-                let stored = self[other.node().0].volume().stored();
-                stored
-                    .is_some_and(|stored| stored.boot_ids.iter().any(|(known, _)| *known == member))
-            })
+            .all(has_stored_boot_id)
     }
 
     pub(crate) fn publish(&mut self) {
         self.published = self.iter().map(Host::addresses).collect();
     }
 
-    /// Gives a new node its peers' published addresses.
     pub(super) fn resolve_peers(&mut self, id: u16) {
         let Some(node) = self.hosts[slot(id)].node_mut() else {
             return;
         };
-        for (of, addresses) in (1..).zip(&self.published).filter(|(of, _)| *of != id) {
-            node.handle_address(NodeId(of), &[*addresses]);
+        for (peer, addresses) in (1..).zip(&self.published) {
+            if peer != id {
+                node.handle_address(NodeId(peer), &[*addresses]);
+            }
         }
     }
 
@@ -125,7 +125,7 @@ impl Nodes {
         self.hosts[slot(id)].measure_disk(now, &mut self.largest_state);
     }
 
-    /// Counts as a fault only if a node was running.
+    /// Kills a host's process, which counts as a fault only if a node was running.
     pub(crate) fn kill(&mut self, id: u16, cx: &mut Context) {
         let host = &self[id];
         if host.node().is_some() {
@@ -140,23 +140,25 @@ impl Nodes {
     pub(crate) fn end_process(&mut self, id: u16, reason: Option<StopReason>, cx: &mut Context) {
         if self.leader() == Some(id) {
             let now = cx.now();
-            let commit = self
+            let highest_commit = self
                 .iter()
                 .filter_map(Host::node)
                 .map(|node| node.consensus().commit())
                 .max()
                 .unwrap_or_default();
-            cx.observer.failovers_mut().leader_ended(now, commit);
+            cx.observer
+                .failovers_mut()
+                .leader_ended(now, highest_commit);
         }
 
-        let Some(ended) = self[id].end_process(reason) else {
+        let Some(process) = self[id].end_process(reason) else {
             return;
         };
-        let member = ended.node().me();
-        ended.add_counters(cx.tally.totals_mut());
+        let member = process.node().me();
+        process.add_counters(cx.tally.totals_mut());
         cx.checkers_of(id)
             .identities()
-            .set_stale_store(member, ended.node().stale_store().is_some());
+            .set_stale_store(member, process.node().stale_store().is_some());
 
         let boot_id = self[id].boot_id();
         for host in self.hosts.iter().filter(|host| host.id() != id) {

@@ -1,5 +1,3 @@
-//! Drives a process through startup.
-
 use std::time::Duration;
 
 use hovercraft_admin::start::{Refusal, Socket, Startup, Write};
@@ -20,11 +18,10 @@ use crate::world::fabric::path::Fabric;
 use crate::world::fabric::seals::Thread;
 use crate::world::time::event_queue::ScheduledEvent;
 
-/// The supervisor's maximum delay before retrying a failed start.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
 
-/// Drives and retries a host's startup. Each step returns the [`Startup`] once it's known, for the
-/// caller to run the node.
+/// Drives a host's startup, retrying it on failure. Its methods return the [`Startup`] once the
+/// node's identity is known, so that the caller can run the node.
 pub(super) struct Launcher<'a> {
     id: u16,
     nodes: &'a mut Nodes,
@@ -47,6 +44,7 @@ impl<'a> Launcher<'a> {
         }
     }
 
+    /// Creates a new startup process and drives it. Spare hosts always join.
     pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
         let now = self.cx.now();
         let launch = Launch {
@@ -72,7 +70,8 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
-    /// `socket` is `None` for the client socket that queries the members.
+    /// Feeds a datagram to the startup process and drives it. `socket` is `None` for the client
+    /// socket that queries the members.
     pub(super) fn receive(
         &mut self,
         socket: Option<Socket>,
@@ -90,6 +89,7 @@ impl<'a> Launcher<'a> {
         self.drive()
     }
 
+    /// Performs the startup process's actions until it waits or finishes.
     pub(super) fn drive(&mut self) -> Option<Startup> {
         let id = self.id;
         let me = Party::Node(id);
@@ -123,9 +123,12 @@ impl<'a> Launcher<'a> {
         }
     }
 
+    /// Applies a startup write to the host, first letting the checkers see any identity that it
+    /// stores.
     fn write(&mut self, write: Write) {
         match &write {
             Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),
+            // An identity in the first epoch belongs to a founding member.
             Write::Store(identity) if identity.membership.epoch == 1 => {
                 match self.cx.lineage.found(NodeId(self.id), identity.cluster) {
                     Ok(Some(old)) => self.replace_cluster(old, identity),
@@ -134,38 +137,39 @@ impl<'a> Launcher<'a> {
                 }
             }
             Write::Store(identity) if !self.cx.lineage.has_ended(identity.cluster) => {
-                let found = self.cx.checkers_of(self.id).stores_identity(identity);
-                self.cx.judge(found);
+                let verdict = self.cx.checkers_of(self.id).stores_identity(identity);
+                self.cx.judge(verdict);
             }
             _ => {}
         }
         self.nodes[self.id].write(write, &self.cx.config);
     }
 
-    /// Switches to the new, empty cluster founded by `first`, and discards all data of the `old`
-    /// one.
-    fn replace_cluster(&mut self, old: ClusterId, first: &Identity) {
+    /// Switches to the new, empty cluster that `founder` started, and discards all data of the
+    /// `old` one.
+    fn replace_cluster(&mut self, old: ClusterId, founder: &Identity) {
         self.cx.tally.count("clusters_founded");
-        self.cx
-            .record(EventKind::Start(first.member.node().0, "founds a cluster"));
+        self.cx.record(EventKind::Start(
+            founder.member.node().0,
+            "founds a cluster",
+        ));
 
-        // The old cluster may have admitted a process that has only just found out.
+        // A host may still have stored an identity that the old cluster gave it.
         for id in 1..=self.cx.config.hosts() {
             if self.nodes[id].stored_identity().is_some() {
                 DiskMut::new(id, self.nodes, self.cx).discard_data();
             }
         }
 
-        let new = self.cx.new_checkers();
-        self.cx.checkers[0].restore(new, old, 0);
-        self.cx.checkers[0].restored_with(&first.membership);
+        let new_checkers = self.cx.new_checkers();
+        self.cx.checkers[0].restore(new_checkers, old, 0);
+        self.cx.checkers[0].restored_with(&founder.membership);
     }
 
-    /// Finishes the startup, or retries it on failure.
     fn end(&mut self, decision: Decision) -> Option<Startup> {
         let host = &mut self.nodes[self.id];
         let starter = host.take_starter()?;
-        let what = match decision {
+        let failure = match decision {
             // A world has only one cluster at a time. A real node would wait for its operator to
             // wipe it.
             Ok(startup)
@@ -190,7 +194,7 @@ impl<'a> Launcher<'a> {
             Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "cannot start",
         };
 
-        self.cx.record(EventKind::Start(self.id, what));
+        self.cx.record(EventKind::Start(self.id, failure));
         self.launch(Launch {
             delay_max: RESTART_WITHIN,
             ..starter.launch()

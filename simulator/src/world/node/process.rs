@@ -1,5 +1,3 @@
-//! A node's process: its cores, and the execution of their outputs.
-
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -34,19 +32,12 @@ use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
 use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
-/// A node's collected outputs.
 pub(super) struct Drained {
-    /// Packets from the node itself.
     pub(super) sends: Vec<Output>,
-    /// Packets from the applier to clients.
     pub(super) replies: Vec<(Address, Bytes)>,
-    /// FEEDBACK for gateways and routers.
     pub(super) feedback: Vec<(Address, Bytes)>,
-    /// Duration of a newly started sync.
     pub(super) sync: Option<Duration>,
-    /// Duration of a newly started snapshot store job.
     pub(super) snapshot_store: Option<Duration>,
-    /// The first violation.
     pub(super) found: checkers::Result,
     pub(super) end: End,
 }
@@ -64,14 +55,13 @@ impl Drained {
         }
     }
 
-    pub(super) fn judge(&mut self, found: checkers::Result) {
+    pub(super) fn judge(&mut self, verdict: checkers::Result) {
         if self.found.is_ok() {
-            self.found = found;
+            self.found = verdict;
         }
     }
 }
 
-/// Why a node has no more outputs.
 pub(super) enum End {
     /// Idle until this deadline.
     Waits(Instant),
@@ -82,13 +72,10 @@ pub(super) enum End {
 
 /// Extra appliers that execute the same work as the main one, and must agree with it.
 pub(super) struct Shadows {
-    /// Uses parallel workers.
     pub(super) twin: Option<Twin>,
-    /// Is restored from each snapshot.
     pub(super) restored: Option<Restored>,
 }
 
-/// A node's in-memory state.
 pub(crate) struct Process {
     node: Node,
     applier: Applier,
@@ -103,7 +90,6 @@ pub(crate) struct Process {
     twin: Option<Twin>,
     restored: Option<Restored>,
     self_check: SelfCheck,
-    /// `None` in a world without checks.
     checkers: Option<ProcessCheckers>,
     /// Checks that the applier sends every reply it owes. Created lazily.
     owed_replies: Option<Replies>,
@@ -114,11 +100,8 @@ pub(crate) struct Process {
     /// Imitates a separate apply thread: progress is reported only with the node's next input,
     /// unless the node is waiting for it.
     reports_late: bool,
-    /// When the pending progress report was deferred.
     report_deferred_at: Option<Instant>,
-    /// The last report passed to the node.
     apply_report: ApplyReport,
-    /// Whether to run [`pass_again`](Self::pass_again) before sleeping.
     passes_again: bool,
     /// Whether a progress report has evicted log entries from memory since the last `pass_again`.
     has_evicted: bool,
@@ -158,7 +141,6 @@ impl Process {
         }
     }
 
-    /// See [`WorldConfig::varied_drivers`](crate::world::WorldConfig::varied_drivers).
     pub(super) fn randomize_driver(&mut self, rng: &mut impl Rng) {
         self.reports_late = rng.random_ratio(1, 2);
         self.passes_again = rng.random_ratio(1, 4);
@@ -176,6 +158,7 @@ impl Process {
         &self.applier
     }
 
+    /// Feeds a datagram to the node, and checks how a peer's message changes its state.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -268,10 +251,12 @@ impl Process {
         output
     }
 
-    /// Forces a full poll of a steady node that wants to sleep until `due`. Finding urgent work is
-    /// a violation, because it's a stall that the next tick would hide.
+    /// Polls a node again with its fast path disabled, after it asked to sleep until `due`.
+    ///
+    /// Any urgent work that turns up is a violation: the fast path missed it, and the next tick
+    /// would have hidden the stall.
     fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
-        let too_old = self.node.counters().requests_refused_waited_too_long;
+        let refusals_before = self.node.counters().requests_refused_waited_too_long;
         self.node.leave_fast_path();
         let output = self.node.poll_output(now);
 
@@ -286,7 +271,7 @@ impl Process {
             Output::Persist(batch) => {
                 batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
             }
-            _ => self.node.counters().requests_refused_waited_too_long > too_old,
+            _ => self.node.counters().requests_refused_waited_too_long > refusals_before,
         };
         self.has_evicted = false;
 
@@ -307,7 +292,6 @@ impl Process {
         output
     }
 
-    /// See [`ServiceThread::push`].
     pub(super) fn enqueue(
         &mut self,
         now: Instant,
@@ -326,7 +310,6 @@ impl Process {
         self.thread.due()
     }
 
-    /// Executes the queued work that is due.
     pub(super) fn serve(
         &mut self,
         now: Instant,
@@ -334,25 +317,26 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        let served = |applier: &Applier| {
+        let executed_count = |applier: &Applier| {
             applier.counters().writes_applied + applier.counters().reads_executed
         };
 
         while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
-            let before = served(&self.applier);
-            let rest = self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
-            if let Some(work) = rest {
+            let count_before = executed_count(&self.applier);
+            let remainder =
+                self.execute(now, work, pace.stride(), snapshot_store, checkers, drained);
+            if let Some(work) = remainder {
                 self.thread
                     .resume(Waiting { work, pace }, self.node.me().node());
             }
-            if served(&self.applier) > before {
+            if executed_count(&self.applier) > count_before {
                 self.thread.served_until(due);
             }
         }
     }
 
-    /// Flushes replies when the batch is over. That includes when a progress report is owed,
-    /// because the node must not learn of an applied entry before its replies have left.
+    /// Flushes the replies if the service is idle, its time slice is used up, or a progress report
+    /// is owed. The node must not learn of an applied entry before its replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
         if !self.is_unflushed {
             return;
@@ -367,7 +351,7 @@ impl Process {
         self.batch_began = now;
         self.is_unflushed = false;
 
-        let start = drained.replies.len();
+        let first_flushed = drained.replies.len();
         self.applier.flush(&mut |to, packet| {
             if bundles::has_replies(&packet) {
                 drained.replies.push((to, packet));
@@ -376,16 +360,16 @@ impl Process {
             }
         });
 
-        let flushed = &drained.replies[start..];
-        let owed = match &mut self.owed_replies {
+        let flushed = &drained.replies[first_flushed..];
+        let owed_verdict = match &mut self.owed_replies {
             Some(owed) => owed.sent(flushed).and_then(|()| owed.flushed()),
             None => Ok(()),
         };
-        let restored = match &mut self.restored {
+        let restored_verdict = match &mut self.restored {
             Some(restored) => restored.flush(flushed, &self.applier),
             None => Ok(()),
         };
-        let twin = match &mut self.twin {
+        let twin_verdict = match &mut self.twin {
             Some(twin) => {
                 twin.expect(flushed);
                 self.for_twin
@@ -394,7 +378,7 @@ impl Process {
             }
             None => Ok(()),
         };
-        drained.judge(restored.and(twin).and(owed));
+        drained.judge(restored_verdict.and(twin_verdict).and(owed_verdict));
     }
 
     /// Executes and checks `work`. Replies to a bundle are held until
@@ -407,13 +391,14 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        let mut rest = Some(work);
-        while let Some(work) = rest {
-            rest = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
+        let mut remainder = Some(work);
+        while let Some(work) = remainder {
+            remainder = self.execute(now, work, Stride::Bundle, snapshot_store, checkers, drained);
         }
     }
 
-    /// Like [`apply`](Self::apply), but returns the unexecuted rest of a bundle.
+    /// Executes one `stride` of `work`, and returns the unexecuted remainder of a bundle. A halted
+    /// applier only rejects reads, and one without a state does nothing.
     fn execute(
         &mut self,
         now: Instant,
@@ -473,11 +458,12 @@ impl Process {
             .store()
             .is_some_and(|store| frozen.belongs_in(store));
         let job = if is_checkpoint { Job::Save } else { Job::Take };
-        let wait = snapshot_store.push(job(wanted.clone(), frozen));
-        drained.snapshot_store = drained.snapshot_store.or(wait);
+        let duration = snapshot_store.push(job(wanted.clone(), frozen));
+        drained.snapshot_store = drained.snapshot_store.or(duration);
     }
 
-    /// Executes work that may call the service, and handles storage errors and panics.
+    /// Executes work that may call the service, handling storage errors and panics. Returns the
+    /// unexecuted remainder of a bundle.
     fn run_service(
         &mut self,
         now: Instant,
@@ -489,7 +475,7 @@ impl Process {
         let is_bundled = is_from_bundle(&work);
         self.applier.prefetch([&work]);
         self.slice = self.applier.slice(&work);
-        let handled = self.handle(now, &mut work, stride, checkers, drained);
+        let result = self.handle(now, &mut work, stride, checkers, drained);
 
         if let Some(store) = self.applier.store()
             && let Err(error) = store.check()
@@ -499,7 +485,7 @@ impl Process {
         }
         self.finish_local_reads(now, drained);
 
-        if handled.is_err() && self.may_halt {
+        if result.is_err() && self.may_halt {
             self.desync_restored();
             self.flush(now, drained);
             self.feed_twin_past_panic(work, checkers);
@@ -511,7 +497,7 @@ impl Process {
         if !is_bundled {
             self.flush(now, drained);
         }
-        let is_complete = handled.expect("simulated services do not panic");
+        let is_complete = result.expect("simulated services do not panic");
         if is_complete { None } else { Some(work) }
     }
 
@@ -536,8 +522,8 @@ impl Process {
 
     /// Passes work to the applier, checking each operation, and returns whether it's complete.
     ///
-    /// The applier receives a bundle whole, but the shadows receive its operations one by one,
-    /// except that the twin gets the rest of a bundle whole if the applier executed it in one go.
+    /// The shadows receive a bundle's operations one by one. The exception is a bundle that the
+    /// applier finished in this call, which the twin receives whole.
     fn handle(
         &mut self,
         now: Instant,
@@ -563,12 +549,12 @@ impl Process {
         }
 
         let sent = RefCell::new(Vec::new());
-        let earlier = for_twin.len();
+        let twin_queue_start = for_twin.len();
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         let probe = checkers.probe();
 
-        // Returns false after a table failure, when the node must stop without sending anything
-        // more.
+        // Runs after each operation. Returns `false` after a table failure, when the node must stop
+        // without sending anything more.
         let mut check = |applier: &mut Applier, work: Work, effect| {
             let packets = sent.take();
             let calls = (probe.take_calls)(applier);
@@ -606,7 +592,8 @@ impl Process {
             if let Some(restored) = restored {
                 drained.judge(restored.follow(&work, effect, &packets, applier));
             }
-            // Workers needn't postpone a read for the timer of a partition that it doesn't use.
+            // The twin needn't postpone a read for a timer in a partition that the read doesn't
+            // use.
             let may_differ = misses_deadline && effect == Effect::ReadPostponed;
             if let Some(twin) = twin
                 && !may_differ
@@ -619,12 +606,12 @@ impl Process {
             true
         };
 
-        let handled = if let Work::Apply(committed) = work {
-            let mut should_continue = |applier: &mut Applier,
-                                       operation: &Committed,
-                                       effect: Effect| {
-                check(applier, Work::Apply(operation.clone()), effect) && stride == Stride::Bundle
-            };
+        let result = if let Work::Apply(committed) = work {
+            let mut should_continue =
+                |applier: &mut Applier, operation: &Committed, effect: Effect| {
+                    let is_healthy = check(applier, Work::Apply(operation.clone()), effect);
+                    is_healthy && stride == Stride::Bundle
+                };
             applier.apply(committed, send, &mut should_continue)
         } else {
             match applier.handle(work.clone(), send) {
@@ -635,16 +622,19 @@ impl Process {
                 Err(panic) => Err(panic),
             }
         };
-        if handled == Ok(true) && for_twin.len() > earlier + 1 {
-            for_twin.splice(earlier.., [(work.clone(), None)]);
+
+        // Merge a completed bundle's operations back together for the twin.
+        if result == Ok(true) && for_twin.len() > twin_queue_start + 1 {
+            for_twin.splice(twin_queue_start.., [(work.clone(), None)]);
         }
         // Discard the calls of an operation that panicked.
         (probe.take_calls)(applier);
-        handled
+        result
     }
 
-    /// Gives the twin the operations from the panicking one onwards. Its workers may answer the
-    /// later ones, whose replies must not change once the entry is skipped.
+    /// Gives the twin the operations from the panicking one onwards. Its workers may answer some of
+    /// the later ones, and the checkers verify that those replies still hold once the entry is
+    /// skipped.
     fn feed_twin_past_panic(&mut self, work: Work, checkers: &mut Checkers) {
         let Some(twin) = &mut self.twin else { return };
         let Work::Apply(committed) = &work else {
@@ -692,7 +682,6 @@ impl Process {
         followed.and(caught_up)
     }
 
-    /// Replaces the applier's state with a stored snapshot.
     fn install(
         &mut self,
         now: Instant,
@@ -700,7 +689,7 @@ impl Process {
         snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        let finished = self.drain_twin(checkers);
+        let twin_verdict = self.drain_twin(checkers);
         self.desync_restored();
 
         let to_storage_error = |error| match error {
@@ -713,7 +702,7 @@ impl Process {
                 StorageError::Damaged(error.to_string())
             }
         };
-        let restored = if snapshot_store.is_in_store(&info) {
+        let result = if snapshot_store.is_in_store(&info) {
             self.applier.resume(&info).map_err(to_storage_error)
         } else {
             snapshot_store.open(&info).and_then(|opened| {
@@ -724,9 +713,9 @@ impl Process {
                     .map_err(to_storage_error)
             })
         };
-        if let Err(error) = restored {
+        if let Err(error) = result {
             self.lose_state(error);
-            return finished;
+            return twin_verdict;
         }
         assert_eq!(
             self.applier.applied(),
@@ -737,11 +726,11 @@ impl Process {
         if let Some(twin) = &mut self.twin {
             twin.install(&self.applier);
         }
-        let installed = checkers.installed(&self.node, info.index, &self.applier);
+        let install_verdict = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node
             .handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
-        finished.and(installed)
+        twin_verdict.and(install_verdict)
     }
 
     /// Stops the node after a disk failure damaged the service's state, dropping pending replies.
@@ -763,19 +752,21 @@ impl Process {
         if !self.owes_report() {
             return false;
         }
-        !self.reports_late
-            || self.node.awaits_applied()
-            || self
-                .applier
-                .executed_reads()
-                .is_some_and(ExecutedReads::is_urgent)
+        if !self.reports_late || self.node.awaits_applied() {
+            return true;
+        }
+
+        let has_urgent_reads = self
+            .applier
+            .executed_reads()
+            .is_some_and(ExecutedReads::is_urgent);
+        has_urgent_reads
             || self
                 .applier
                 .apply_report()
                 .is_urgent_after(&self.apply_report)
     }
 
-    /// Defers any owed progress report until the node's next input.
     pub(super) fn defer_report(&mut self, now: Instant) {
         self.report_deferred_at = if self.owes_report() { Some(now) } else { None };
     }
@@ -787,18 +778,20 @@ impl Process {
         }
     }
 
+    /// Tells the node how far the applier has got, and which direct reads it executed.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);
 
-        let first = self.node.consensus().log().first();
-        let at = self.report_deferred_at.take().unwrap_or(now);
-        self.node.handle_applied_at(now, at, self.applier.applied());
+        let first_index_before = self.node.consensus().log().first();
+        let applied_at = self.report_deferred_at.take().unwrap_or(now);
+        self.node
+            .handle_applied_at(now, applied_at, self.applier.applied());
         if let Some(reads) = self.applier.take_executed_reads() {
-            self.node.handle_executed_reads(now, at, reads);
+            self.node.handle_executed_reads(now, applied_at, reads);
         }
 
-        if self.node.consensus().log().first() > first {
+        if self.node.consensus().log().first() > first_index_before {
             self.has_evicted = true;
         }
     }
@@ -820,7 +813,7 @@ impl Process {
     }
 }
 
-/// Replies to bundled work may share a packet.
+/// Whether the work's request arrived in a bundle, so that its reply may share a packet.
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,

@@ -1,5 +1,3 @@
-//! Models a service that takes time to execute requests.
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -75,7 +73,6 @@ impl ServiceThread {
         None
     }
 
-    /// Requeues the rest of a bundle at the front.
     pub(super) fn resume(&mut self, mut rest: Waiting, me: NodeId) {
         rest.pace.duration = if is_request(&rest.work, me) {
             rest.pace.service_time
@@ -91,9 +88,11 @@ impl ServiceThread {
 
     /// When the oldest work will finish, or `FAR_FUTURE` if there is none.
     pub(super) fn due(&self) -> Instant {
-        self.waiting.front().map_or(Instant::FAR_FUTURE, |first| {
-            self.idle_since.max(first.pace.arrived) + first.pace.duration
-        })
+        let Some(oldest) = self.waiting.front() else {
+            return Instant::FAR_FUTURE;
+        };
+        let started_at = self.idle_since.max(oldest.pace.arrived);
+        started_at + oldest.pace.duration
     }
 
     /// Pops the oldest work if it has finished, along with its finish time.
@@ -105,8 +104,8 @@ impl ServiceThread {
         Some((self.waiting.pop_front()?, due))
     }
 
-    /// Call this only for executed requests. A duplicate never reaches the service, so it doesn't
-    /// delay later work.
+    /// Records that the service was busy until `at`. Not for duplicates, which never reach the
+    /// service and so don't delay later work.
     pub(super) fn served_until(&mut self, at: Instant) {
         self.idle_since = at;
     }

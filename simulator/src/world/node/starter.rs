@@ -71,7 +71,6 @@ struct Crashed;
 
 pub(super) type Decision = Result<Startup, Refusal>;
 
-/// What [`Starter::poll`] asks of the world.
 #[derive(Debug)]
 pub(super) enum Action {
     /// Send from a node socket, or (`None`) from the client socket that queries the members.
@@ -85,19 +84,15 @@ pub(super) enum Action {
 /// A process that is still determining its identity.
 pub(crate) struct Starter {
     launch: Launch,
-    /// The other nodes in its configuration.
     known: Vec<NodeId>,
     link: Link,
     start: Pin<Box<dyn Future<Output = Decision>>>,
     /// Whether the launch delay has passed, so that the sockets are open.
     has_begun: bool,
-    /// The endpoint's next timeout.
     timeout: Instant,
-    /// When the next poll is scheduled.
     wakes_at: Instant,
 }
 
-/// The environment that the startup code runs in.
 #[derive(Clone)]
 struct Link(Rc<RefCell<Shared>>);
 
@@ -112,12 +107,12 @@ struct Shared {
     endpoint: Endpoint,
     completions: Vec<Completion>,
     received: VecDeque<(Socket, Address, Bytes)>,
-    /// Actions that the world has yet to perform.
     actions: VecDeque<Action>,
 }
 
 impl Starter {
-    /// `found` is what earlier processes left in storage, and `hosts` holds all current addresses.
+    /// Creates the startup process. `found` is what earlier processes left in storage, and `hosts`
+    /// holds all current addresses.
     pub(super) fn new(
         now: Instant,
         launch: Launch,
@@ -134,16 +129,20 @@ impl Starter {
             ..ClientConfig::default()
         };
 
-        let all = (1..).map(NodeId).zip(hosts.iter().map(|at| at.requests));
-        let nodes = all.filter(|(id, _)| {
+        let is_known_peer = |id: &NodeId| {
             *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id))
-        });
-        let known = nodes.clone().map(|(id, _)| id).collect();
+        };
+        let peers: Vec<_> = (1..)
+            .map(NodeId)
+            .zip(hosts.iter().map(|host| host.requests))
+            .filter(|(id, _)| is_known_peer(id))
+            .collect();
+        let known = peers.iter().map(|(id, _)| *id).collect();
         let contacts = Contacts {
             group_id: config.group,
             // The highest epoch keeps the endpoint from looking for the members itself.
             epoch: u64::MAX,
-            nodes: nodes.collect(),
+            nodes: peers,
             group: Receivers::Unicast(Vec::new()),
             has_frontend: false,
         };
@@ -159,12 +158,14 @@ impl Starter {
             received: VecDeque::new(),
             actions: VecDeque::new(),
         })));
+
         let mut host = link.clone();
         let start = Box::pin(async move {
             let startup = Start::new(&config, &mut host).run(found).await?;
             host.survive().map_err(Refusal::Host)?;
             Ok(startup)
         });
+
         Self {
             launch,
             known,
@@ -194,7 +195,8 @@ impl Starter {
         self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
-    /// `socket` is `None` for the client socket.
+    /// Passes a datagram to the endpoint if `socket` is `None`. Otherwise queues it for the startup
+    /// code, unless the socket is closed or full.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -213,13 +215,15 @@ impl Starter {
         }
     }
 
-    /// Call this until it returns [`Action::Wait`] or [`Action::End`].
+    /// Runs the endpoint and the startup code until they need the world to act. Call this until it
+    /// returns [`Action::Wait`] or [`Action::End`].
     pub(super) fn poll(&mut self, now: Instant) -> Action {
         loop {
             let mut shared = self.link.0.borrow_mut();
             shared.now = now;
 
-            if now >= mem::replace(&mut self.timeout, Instant::FAR_FUTURE) {
+            let endpoint_timeout = mem::replace(&mut self.timeout, Instant::FAR_FUTURE);
+            if now >= endpoint_timeout {
                 shared.endpoint.handle_timeout(now);
             }
             self.timeout = loop {
@@ -245,15 +249,16 @@ impl Starter {
                 return action;
             }
             if now < shared.until {
-                let at = shared.until.min(self.timeout);
-                if now < self.wakes_at && self.wakes_at <= at {
+                let next_poll_at = shared.until.min(self.timeout);
+                if now < self.wakes_at && self.wakes_at <= next_poll_at {
                     // A poll is already scheduled early enough.
                     return Action::Wait(None);
                 }
-                self.wakes_at = at;
-                return Action::Wait(Some(at));
+                self.wakes_at = next_poll_at;
+                return Action::Wait(Some(next_poll_at));
             }
 
+            // Release the state, because the startup code borrows it too.
             drop(shared);
             self.has_begun = true;
             let mut cx = Context::from_waker(Waker::noop());
@@ -280,7 +285,6 @@ impl Link {
         })
     }
 
-    /// Waits until the world has performed all actions.
     fn flush(&self) -> impl Future<Output = ()> {
         poll_fn(|_| {
             let mut shared = self.0.borrow_mut();
@@ -293,7 +297,6 @@ impl Link {
         })
     }
 
-    /// Crashes at random.
     fn survive(&self) -> Result<(), BoxError> {
         let shared = &mut *self.0.borrow_mut();
         if shared.rng.random_bool(shared.launch.crashes) {
@@ -346,6 +349,7 @@ impl start::Host for Link {
         false
     }
 
+    /// Simulates a storage write, which takes a random time and may be preceded by a crash.
     fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             let duration = {

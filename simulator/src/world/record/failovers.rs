@@ -28,7 +28,8 @@ impl Failovers {
         self.current.get_or_insert(Failover { since: now, commit });
     }
 
-    /// Ends the failover if the answered entry was committed after the leader's exit.
+    /// Ends the current failover if a client's reply is for an entry committed after the leader's
+    /// exit.
     pub(crate) fn answered(&mut self, now: Instant, index: Option<LogIndex>) {
         if let Some(Failover { since, commit }) = self.current
             && index.is_some_and(|index| index > commit)

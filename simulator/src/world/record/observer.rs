@@ -56,7 +56,6 @@ const RECENT_MAX: usize = 64;
 
 /// Tracks a run's faults, recent events and first violation.
 pub struct Observer {
-    /// See [`WorldConfig::collect`].
     collects: bool,
     violation: Option<Violation>,
     faults: Faults,
@@ -86,8 +85,8 @@ impl Observer {
 
     /// Keeps the first violation, or panics unless [`WorldConfig::collect`] is set.
     #[inline]
-    pub(crate) fn judge(&mut self, now: Instant, found: checkers::Result) {
-        let Err(violation) = found else { return };
+    pub(crate) fn judge(&mut self, now: Instant, verdict: checkers::Result) {
+        let Err(violation) = verdict else { return };
         assert!(self.collects, "{violation}");
         if self.violation.is_none() {
             self.record_with(now, EventKind::Violated, || violation.to_string());

@@ -40,7 +40,6 @@ const START_COUNTERS: [&str; 6] = [
     "restarts_for_damage",
 ];
 
-/// Rare faults and their consequences.
 const RARE_COUNTERS: [&str; 12] = [
     "late_commands",
     "volumes_returned",
@@ -177,7 +176,7 @@ pub(crate) fn add_node(
 ) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();
-    let more = [
+    let applier_counts = [
         ("writes_applied", applier.writes_applied),
         ("local_reads_executed", applier.local_reads_executed),
         ("writes_over_quota", applier.writes_over_quota),
@@ -212,7 +211,7 @@ pub(crate) fn add_node(
         ("messages_too_long", applier.messages_too_long),
     ];
 
-    for (name, count) in node.counters().iter().chain(more) {
+    for (name, count) in node.counters().iter().chain(applier_counts) {
         *totals.entry(name).or_default() += count;
     }
 }

@@ -1,5 +1,3 @@
-//! Drives an aggregator.
-
 use hovercraft_multicast::aggregator::Aggregator;
 use hovercraft_multicast::{Output, Role as _, To};
 use r2p2::server::Via;
@@ -48,8 +46,8 @@ impl<'a> AggregatorMut<'a> {
         }
 
         let config = &self.cx.config;
-        let number = u64::from(self.number) << 32 | self.host.starts();
-        let mut rng = stream(config.seed, "aggregator", number);
+        let stream_number = u64::from(self.number) << 32 | self.host.starts();
+        let mut rng = stream(config.seed, "aggregator", stream_number);
         let core = Aggregator::new(config.aggregator(rng.random()));
         let clock = Clock::start(self.cx.now(), config.clocks, &mut rng);
         self.host.start(core, clock);
@@ -106,7 +104,6 @@ impl<'a> AggregatorMut<'a> {
         self.drive();
     }
 
-    /// Leaves the core's outputs for [`drive`](Self::drive).
     fn read(&mut self, datagram: Datagram) {
         let Some(Datagram { from, packet, .. }) =
             self.fabric.open(datagram, self.cx.date(), self.cx)
@@ -129,6 +126,7 @@ impl<'a> AggregatorMut<'a> {
         core.handle_packet(local, from, &packet);
     }
 
+    /// Checks and sends the core's outputs, and schedules its next timeout.
     fn drive(&mut self) {
         let me = Party::Aggregator(self.number);
         let from = (me, aggregator_address());
@@ -140,8 +138,8 @@ impl<'a> AggregatorMut<'a> {
         let timeout = loop {
             match core.poll_output(local) {
                 Output::Send { to, packet } => {
-                    let found = self.cx.checkers[0].aggregator_sent(self.number, &packet);
-                    self.cx.judge(found);
+                    let verdict = self.cx.checkers[0].aggregator_sent(self.number, &packet);
+                    self.cx.judge(verdict);
                     if matches!(to, To::One(PEER_GROUP)) {
                         self.fabric.multicast(from, PEER_GROUP, packet, self.cx);
                     } else {

@@ -1,5 +1,3 @@
-//! The gateway or router in front of the nodes.
-
 use bytes::Bytes;
 use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
 use hovercraft_multicast::router::{Router, RouterConfig};
@@ -16,7 +14,6 @@ use crate::checkers::self_check::SelfCheck;
 use crate::flight::Party;
 use crate::world::config::WorldConfig;
 
-/// A gateway's or router's core, with its checkers.
 #[derive(Debug)]
 pub(crate) enum Forwarder {
     Gateway(Box<Gateway>, Admission, SelfCheck),
@@ -35,7 +32,8 @@ pub(super) struct Handled {
 }
 
 impl Forwarder {
-    /// A gateway starts out knowing `nodes`, and must learn of others from them.
+    /// Creates the router or gateway that the world is configured with, if any. A gateway starts
+    /// out knowing `nodes`, and must learn of others from them.
     pub(super) fn new(world: &WorldConfig, nodes: &[Address], rng: &mut SmallRng) -> Option<Self> {
         if let Some(config) = world.router.clone() {
             let permitted = Some((1..=world.hosts()).map(request_address).collect());
@@ -80,6 +78,8 @@ impl Forwarder {
         }
     }
 
+    /// Feeds a packet to the core, and returns what [`check`](Self::check) needs to verify its
+    /// reaction.
     pub(super) fn handle_packet(
         &mut self,
         now: Instant,

@@ -1,5 +1,3 @@
-//! Drives the gateway or router.
-
 use bytes::Bytes;
 use hovercraft_multicast::Output;
 use hovercraft_multicast::router::Router;

@@ -1,5 +1,3 @@
-//! The host of an aggregator, gateway or router.
-
 use std::collections::VecDeque;
 
 use crate::world::datagram::Datagram;
@@ -13,7 +11,6 @@ const WAITING_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct RoleHost<C> {
     core: Option<C>,
-    /// `Some` while paused.
     waiting: Option<VecDeque<Datagram>>,
     timer: Timer,
     starts: u64,
@@ -33,7 +30,6 @@ impl<C> RoleHost<C> {
         self.core.as_ref()
     }
 
-    /// The core, unless stopped or paused.
     pub(super) fn active(&mut self) -> Option<&mut C> {
         if self.waiting.is_some() {
             return None;

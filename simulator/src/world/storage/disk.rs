@@ -42,9 +42,7 @@ impl DiskConfig {
 pub(super) struct DiskThread {
     store: DiskStorage,
     wal: DiskWal,
-    /// The batches being synced.
     group: Vec<Persist>,
-    /// Batches waiting for the next sync.
     queue: Vec<Persist>,
     rest: Rest,
 }
@@ -79,7 +77,8 @@ impl DiskThread {
         self.rest = Rest::Never;
     }
 
-    /// Returns whether a sync of the queued batches was started.
+    /// Starts a sync of the queued batches, and returns `false` if there are none or a sync is in
+    /// progress.
     pub(super) fn begin_sync(&mut self) -> bool {
         if !self.group.is_empty() || self.queue.is_empty() {
             return false;
@@ -96,12 +95,12 @@ impl DiskThread {
             return Ok(());
         }
 
-        let written = commit(&mut self.store, &group).and_then(|()| self.store.mark_safe());
+        let result = commit(&mut self.store, &group).and_then(|()| self.store.mark_safe());
         acknowledged.written(group);
-        if written.is_ok() && self.queue.is_empty() {
+        if result.is_ok() && self.queue.is_empty() {
             self.rest = Rest::Soon;
         }
-        written
+        result
     }
 
     /// Does the idle work after `REST_AFTER` without a batch, and returns whether it did.

@@ -35,7 +35,7 @@ use crate::engine::{ReadFault, table_files};
 use crate::event::DiskFault;
 
 const DATA: &str = "/data";
-/// Roughly how many file changes a first start makes. Injected crashes come before this.
+/// Roughly how many file changes a first start makes, which bounds when a crash is injected.
 const START_CHANGES_MAX: u32 = 24;
 /// Exclusive bound on the file changes in a group commit that opens a new WAL segment.
 const GROUP_CHANGES_MAX: u32 = 12;
@@ -92,7 +92,6 @@ pub struct DataCopy {
     is_broken: bool,
 }
 
-/// A process's open files.
 pub(super) struct Mounted {
     pub(super) store: DiskStorage,
     pub(super) snapshot_store: FileSnapshotStore,
@@ -114,7 +113,6 @@ pub enum Restoration {
     Broken(String),
 }
 
-/// What happens to the files before the next start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NextStart {
     Unchanged,
@@ -151,14 +149,11 @@ pub(super) struct Drive {
     torn: Vec<String>,
     /// Whether there has ever been a bit flip, a read failure, or a rollback to a damaged copy.
     was_damaged: bool,
-    /// Whether the store has lost its term and vote.
     is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
     audits: SmallRng,
-    /// Randomness for damaged votes and unsynced power losses.
     losses: SmallRng,
-    /// Syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
 }
@@ -211,7 +206,6 @@ impl Drive {
         &mut self.acknowledged
     }
 
-    /// Copies the files without their bit flips.
     pub(super) fn copy(&self) -> DataCopy {
         DataCopy {
             disk: self.copy_of_disk(0),
@@ -221,24 +215,25 @@ impl Drive {
         }
     }
 
-    /// Flushes the page cache.
     pub(super) fn write_back(&mut self) {
         self.disk.write_back();
         self.acknowledged.written_back();
     }
 
-    /// Tries to produce a copy in which a power loss since the last [write-back](Self::write_back)
-    /// has destroyed batch `known`, or made the store unloadable.
+    /// Simulates power losses on copies of the disk, until one destroys batch `known` or makes the
+    /// store unloadable. Returns that copy, if any.
     pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
         let acknowledged = self.acknowledged.take_on_disk()?;
         for attempt in 0..=ATTEMPTS {
             let seed = self.losses.random();
             let disk = self.copy_of_disk(seed);
-            disk.lose_power(if attempt < ATTEMPTS {
+            // Use the worst case as a last resort.
+            let loss = if attempt < ATTEMPTS {
                 Loss::Random
             } else {
                 Loss::Everything
-            });
+            };
+            disk.lose_power(loss);
 
             let is_broken = match self.inspect(&disk) {
                 Ok((stored, _)) if stored.number >= known => continue,
@@ -257,15 +252,15 @@ impl Drive {
 
     /// Tries to produce a copy in which bit flips have destroyed the term and vote.
     pub(super) fn copy_with_lost_vote(&mut self, wal: &DiskWal) -> Option<DataCopy> {
-        let places = wal.locate_vote(self.stored().hard_state);
+        let vote_ranges = wal.locate_vote(self.stored().hard_state);
         for _ in 0..ATTEMPTS {
             let copy = DataCopy {
                 is_damaged: true,
                 is_broken: true,
                 ..self.copy()
             };
-            flip_vote(&copy.disk, &places, &mut self.losses);
-            for (path, _) in &places {
+            flip_vote(&copy.disk, &vote_ranges, &mut self.losses);
+            for (path, _) in &vote_ranges {
                 copy.disk.keep_flips(path);
             }
             if self.inspect(&copy.disk).is_err() {
@@ -288,20 +283,20 @@ impl Drive {
         self.set_fault(self.fault);
     }
 
-    /// Runs `change`, which may resurrect files behind the node's back.
+    /// Runs `change`, which may bring back deleted files.
     ///
-    /// A real file system reuses a file's blocks only once its removal is durable, so a resurrected
-    /// file always has space. We take that space from the competing process.
+    /// A real file system reuses a file's blocks only once its removal is durable, so such a file
+    /// always has space. On a small disk, that space is taken from the competing process.
     fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
         if !self.config.is_small {
             change(self);
             return;
         }
 
-        let before = self.used();
+        let used_before = self.used();
         change(self);
         let used = self.used();
-        self.small.give_back(used.saturating_sub(before));
+        self.small.give_back(used.saturating_sub(used_before));
         self.resize(None, used);
     }
 
@@ -311,7 +306,6 @@ impl Drive {
         copy
     }
 
-    /// Total bytes in files that are still linked.
     fn used(&self) -> u64 {
         self.disk.sizes(|_| true).iter().sum()
     }
@@ -326,7 +320,6 @@ impl Drive {
         std::mem::replace(&mut self.fault, fault)
     }
 
-    /// Lets a competing process take space on a small disk until `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         let used = self.used();
         self.small.squeeze(squeeze, until, used);
@@ -355,31 +348,30 @@ impl Drive {
         }
     }
 
-    /// Measures a small disk if that is due, and raises `state` to the size of its largest snapshot
-    /// or table file.
+    /// Measures a small disk if that is due, and raises `largest_state` to the size of its largest
+    /// snapshot or table file.
     ///
     /// Fails if the node's own files have pushed the disk below its floor.
     pub(super) fn measure(
         &mut self,
         now: Instant,
         node: Option<&Node>,
-        state: &mut u64,
+        largest_state: &mut u64,
     ) -> Result<Option<DiskSpace>, String> {
         if !self.config.is_small || !self.small.is_due(now) {
             return Ok(None);
         }
 
-        let has_state = |name: &str| {
+        // The last suffix matches partial files such as `receiving.part`.
+        let is_state_file = |name: &str| {
             [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"]
                 .iter()
-                .any(|end| name.ends_with(end))
+                .any(|suffix| name.ends_with(suffix))
         };
-        *state = self
-            .disk
-            .sizes(has_state)
-            .into_iter()
-            .fold(*state, u64::max);
-        self.small.set_state(*state);
+        for size in self.disk.sizes(is_state_file) {
+            *largest_state = size.max(*largest_state);
+        }
+        self.small.set_state(*largest_state);
 
         let used = self.used();
         let space = self.resize(node, used);
@@ -403,13 +395,12 @@ impl Drive {
         result
     }
 
-    /// Arranges a crash within the next `changes_max` file changes.
     pub(super) fn crash_within(&mut self, changes_max: u32) {
         self.disk
             .set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
     }
 
-    /// With durability `sync`, the power also fails half the time.
+    /// Ends the process. With durability `sync`, the power also fails half the time.
     pub(super) fn end_process(&mut self) {
         if self.rng.random() {
             self.lose_power()
@@ -418,7 +409,8 @@ impl Drive {
         }
     }
 
-    /// With durability `os`, this only ends the process.
+    /// Cuts the power, losing some or all unsynced data. With durability `os`, this only ends the
+    /// process.
     pub(super) fn lose_power(&mut self) {
         self.change_files(|drive| {
             if !drive.config.syncs {
@@ -440,8 +432,10 @@ impl Drive {
         choice: u64,
     ) -> bool {
         let len = offsets.end - offsets.start;
-        let at = offsets.start + (choice % len + len / 2) % len;
-        if !self.disk.flip(&path, at, 1 << (choice >> 61)) {
+        let offset = offsets.start + (choice % len + len / 2) % len;
+        // The top three bits of `choice` select the bit within the byte.
+        let mask = 1 << (choice >> 61);
+        if !self.disk.flip(&path, offset, mask) {
             return false;
         }
 
@@ -450,7 +444,6 @@ impl Drive {
         true
     }
 
-    /// Flips a bit in the snapshot being received, if any.
     pub(super) fn flip_received(&mut self) {
         let choice = self.rng.random();
         self.flip(
@@ -460,7 +453,6 @@ impl Drive {
         );
     }
 
-    /// Fails the next table lookup.
     pub(super) fn fail_next_lookup(&mut self) {
         self.read_fault.set(true);
         self.was_damaged = true;
@@ -499,20 +491,20 @@ impl Drive {
         let age = self.rng.random_range(0..=last - base);
         let index = last - age.min(self.rng.random_range(0..12));
 
-        let place = if self.rng.random() {
+        let target = if self.rng.random() {
             self.inspect(&self.disk)
                 .ok()
                 .and_then(|(_, wal)| wal.locate(index))
         } else {
             self.pick_file_range()
         };
-        if let Some((path, offsets)) = place {
+        if let Some((path, offsets)) = target {
             let choice = self.rng.random();
             self.flip(path, offsets, choice);
         }
     }
 
-    /// Picks part of a segment, snapshot, table file or bookmark.
+    /// Picks a byte range in a random WAL segment, snapshot, table file or bookmark.
     fn pick_file_range(&mut self) -> Option<(PathBuf, std::ops::Range<u64>)> {
         let files = self.disk.files();
         let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
@@ -536,24 +528,25 @@ impl Drive {
             return Some((path, len.saturating_sub(TRAILER_LEN)..len));
         }
         // Favour the start, since most of a segment may be unused.
-        Some((path, 0..len.min(64 << self.rng.random_range(0..12))))
+        let prefix_len = 64 << self.rng.random_range(0..12);
+        Some((path, 0..len.min(prefix_len)))
     }
 
-    /// Flips bits in the WAL batches holding the term and vote.
     fn rot_vote(&mut self) {
         let Ok((stored, wal)) = self.inspect(&self.disk) else {
             return;
         };
-        let places = wal.locate_vote(stored.hard_state);
-        flip_vote(&self.disk, &places, &mut self.losses);
+        let vote_ranges = wal.locate_vote(stored.hard_state);
+        flip_vote(&self.disk, &vote_ranges, &mut self.losses);
         self.damaged
-            .extend(places.into_iter().map(|(path, _)| path));
+            .extend(vote_ranges.into_iter().map(|(path, _)| path));
         self.was_damaged = true;
     }
 
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
         let files = self.disk.files();
         let data = Path::new(DATA);
+        // The WAL segments are directly in the data directory.
         let directories = match damage {
             StoreDamage::Wal => &[""][..],
             StoreDamage::Registers => &[MANIFEST],
@@ -578,35 +571,36 @@ impl Drive {
         if !self.is_broken {
             return None;
         }
+        let (group, node) = self.owner;
         let config = StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0);
-        Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
+        let (data, _) = DiskStorage::find(Path::new(DATA), group, node, &config);
+        Some(data)
     }
 
     /// Undoes bit flips that would stop the node from resuming as the same member, because the
     /// group may have no majority without it.
     ///
-    /// Damage is fatal if it destroys the term, the vote or a final group without a safety marker,
-    /// or if the node has no peers.
+    /// Damage is fatal if the store no longer loads, if it loses its last batches, or if it has no
+    /// peers to repair it from.
     fn undo_fatal_damage(&mut self) {
         if !self.was_damaged {
             return;
         }
 
-        let load = |disk: SimulatedDisk| {
+        let (group, node) = self.owner;
+        let last_batch = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
-            DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config)
+            let stored = DiskStorage::open(Path::new(DATA), group, node, &config)
                 .ok()??
                 .load()
-                .ok()
-        };
-        let last_batch = |disk| {
-            load(disk)
-                .filter(|stored| !stored.peers.is_empty())
-                .map(|stored| stored.number)
+                .ok()?;
+            (!stored.peers.is_empty()).then_some(stored.number)
         };
 
-        let damaged = last_batch(self.disk.copy(0));
-        if damaged.is_none() || damaged != last_batch(self.copy_of_disk(0)) {
+        let last_batch_with_damage = last_batch(self.disk.copy(0));
+        if last_batch_with_damage.is_none()
+            || last_batch_with_damage != last_batch(self.copy_of_disk(0))
+        {
             self.undo_damage();
         }
     }
@@ -619,12 +613,13 @@ impl Drive {
         }
     }
 
-    /// Restores a backup as a member of the new group `first`, possibly followed by a power loss.
-    /// With `may_crash`, the command dies after a random number of changes.
+    /// Restores a backup as a member of the new group `membership`, then ends the process and
+    /// classifies what it left on disk. With `may_crash`, the command dies after a random number of
+    /// changes.
     pub(super) fn restore(
         &mut self,
         backup: Opened,
-        first: &Membership,
+        membership: &Membership,
         may_crash: bool,
     ) -> Restoration {
         let path = Path::new(DATA);
@@ -638,7 +633,7 @@ impl Drive {
         let tables =
             |directory: &Path| table_files(&self.disk.files(), directory, &ReadFault::default());
         let config = config.with_segment_bytes(self.config.segment_bytes);
-        let result = restore(path, self.owner, first, backup, (&config, &tables));
+        let result = restore(path, self.owner, membership, backup, (&config, &tables));
 
         let has_crashed = self.disk.has_crashed();
         // A restore promises that its store is safe only once it has reported success.
@@ -673,9 +668,8 @@ impl Drive {
     /// Opens or creates the files for a new process, and returns them with the number of attempts
     /// that crashed.
     ///
-    /// Earlier attempts may hit a full or broken disk, but the last never does, so the node only
-    /// stops at its first write or measurement. For the same reason, a squeeze leaves it half a
-    /// floor.
+    /// Earlier attempts may hit a full or broken disk, but the last one always succeeds, so such a
+    /// fault stops the node only at its first write or measurement.
     pub(super) fn mount(&mut self, identity: &Identity) -> Result<(Mounted, u64), StorageError> {
         self.read_fault.set(false);
         let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
@@ -692,6 +686,7 @@ impl Drive {
         self.undo_fatal_damage();
 
         if self.is_squeezed() {
+            // Leave half the floor free, so that the start can succeed.
             let space = self.resize(None, self.used());
             self.small
                 .give_back((space.floor() / 2).saturating_sub(space.available));
@@ -699,6 +694,7 @@ impl Drive {
         }
         self.small.force_measurement();
 
+        // Some attempts crash partway through opening the files.
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
@@ -721,7 +717,8 @@ impl Drive {
         }
         self.set_fault(self.fault);
 
-        // From here on, the store builds on what it found in the WAL.
+        // The store now builds on the WAL as it found it, so those bit flips can no longer be
+        // undone.
         for path in self.damaged.drain(..) {
             if !path.starts_with(Path::new(DATA).join(SNAPSHOTS)) {
                 self.disk.keep_flips(&path);
@@ -780,7 +777,7 @@ impl Drive {
     // Audits require that all of the process's batches have been reported as safe. Their errors
     // describe what would be lost or changed.
 
-    /// Call this once per sync.
+    /// Counts a sync, and returns whether the next audit is due.
     pub(super) fn is_audit_due(&mut self) -> bool {
         self.audit_in = self.audit_in.saturating_sub(1);
         self.audit_in == 0
@@ -806,6 +803,8 @@ impl Drive {
         }
     }
 
+    /// Checks that `copy` holds everything reported as durable, with no gap between its snapshots
+    /// and its WAL.
     fn check_survivors(
         &mut self,
         copy: &SimulatedDisk,
@@ -838,6 +837,8 @@ impl Drive {
         Ok(())
     }
 
+    /// Flips a bit in a snapshot on `copy`, sometimes in its trailer, and checks that a scrub
+    /// detects it.
     fn audit_scrub(
         &mut self,
         copy: &SimulatedDisk,
@@ -858,7 +859,9 @@ impl Drive {
         } else {
             choice % info.len
         };
-        if copy.flip(&path, at, 1 << (choice >> 61)) && scrub(copy, info).is_ok() {
+        let mask = 1 << (choice >> 61);
+        let was_flipped = copy.flip(&path, at, mask);
+        if was_flipped && scrub(copy, info).is_ok() {
             return Err(format!(
                 "a scrub misses a flipped bit at byte {at} of the snapshot of entry {}",
                 info.index
@@ -889,20 +892,20 @@ impl Drive {
         copy.undo_flips(None);
         self.cut_power_of(&copy);
 
-        let found = self.inspect(&copy).map_err(|error| error.detail());
-        let checked = found.and_then(|(mut stored, mut wal)| {
+        let inspected = self.inspect(&copy).map_err(|error| error.detail());
+        let verdict = inspected.and_then(|(mut stored, mut wal)| {
             let mut expected = self.acknowledged.clone();
             expected.crashed_after(stored.number);
             self.exempt_damage(&mut stored, expected.stored());
             expected.loaded(&stored, &mut wal, false)
         });
-        let checked = checked
+        let verdict = verdict
             .map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}"));
-        (result, checked)
+        (result, verdict)
     }
 
-    /// Checks that a bit flip near a record, or an unreadable page near the last one, wouldn't
-    /// silently change the term, the vote, the log or that record.
+    /// On a copy, flips a bit near a WAL record or makes a page unreadable, and checks that this
+    /// can't silently change the term, the vote, the log or that record.
     ///
     /// Half the time the power fails first. That can destroy the safety marker after the last
     /// group, which the store then treats as an incomplete write.
@@ -930,8 +933,8 @@ impl Drive {
             end += offsets.end - offsets.start;
         }
         let copy = self.audited_copy();
-        let is_marked = !self.config.syncs || self.audits.random();
-        if !is_marked {
+        let has_safety_marker = !self.config.syncs || self.audits.random();
+        if !has_safety_marker {
             copy.lose_power(Loss::Everything);
         }
         let at = self.audits.random_range(offsets.start..end);
@@ -944,9 +947,10 @@ impl Drive {
         };
 
         let checked = match self.inspect(&copy) {
-            Ok((stored, _)) if stored.number < number && is_marked => {
+            Ok((stored, _)) if stored.number < number && has_safety_marker => {
                 Err(format!("it drops the safe batch {}", stored.number + 1))
             }
+            // Without its marker, the last group may be dropped.
             Ok((stored, _)) if stored.number < number => Ok(()),
             Ok((stored, _)) if (stored.hard_state, &stored.log) != (hard_state, &log) => {
                 Err(format!(
@@ -965,6 +969,7 @@ impl Drive {
                     _ => self.acknowledged.check_read(&mut wal, index, 0).map(drop),
                 }
             }
+            // Refusing to load is safe.
             Err(_) => Ok(()),
         };
         checked.map_err(|what| format!("if {damage} near the batch of entry {index}, {what}"))
@@ -974,8 +979,8 @@ impl Drive {
     /// but may only drop the end of the WAL if the safety marker is damaged too.
     pub(super) fn audit_vote(&mut self, wal: &DiskWal) -> Result<(), String> {
         let copy = self.copy_of_disk(0);
-        let places = wal.locate_vote(self.stored().hard_state);
-        let is_marked = flip_vote(&copy, &places, &mut self.losses);
+        let vote_ranges = wal.locate_vote(self.stored().hard_state);
+        let has_safety_marker = flip_vote(&copy, &vote_ranges, &mut self.losses);
 
         let Stored {
             number,
@@ -984,21 +989,22 @@ impl Drive {
             ..
         } = self.stored();
         match self.inspect(&copy) {
-            Ok((found, _)) if found.number < *number && !is_marked => Ok(()),
-            Ok((found, _))
-                if (&found.number, &found.hard_state, &found.log) != (number, hard_state, log) =>
+            Ok((loaded, _)) if loaded.number < *number && !has_safety_marker => Ok(()),
+            Ok((loaded, _))
+                if (&loaded.number, &loaded.hard_state, &loaded.log)
+                    != (number, hard_state, log) =>
             {
                 Err(format!(
                     "if bits flip in the batches with its vote, it loads batch {} with {:?} and \
                      {:?} in place of batch {number} with {hard_state:?} and {log:?}",
-                    found.number, found.hard_state, found.log
+                    loaded.number, loaded.hard_state, loaded.log
                 ))
             }
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// On a copy, simulates a failed group commit, a restart, another batch and a power loss, and
+    /// On a copy, simulates a failed group commit, a restart, more batches and a power loss, and
     /// checks that everything loaded at the restart survives.
     pub(super) fn audit_restart(&mut self) -> Result<(), String> {
         if self.was_damaged || self.stored().hard_state.term == 0 {
@@ -1007,41 +1013,45 @@ impl Drive {
 
         let copy = self.audited_copy();
         let mut expected = self.acknowledged.clone();
-        let fails_sync = self.config.syncs && self.audits.random();
-        for is_first in [true, false] {
-            let config = StoreConfig::new(copy.files(), self.safety(), self.audits.random());
-            let config = config.with_segment_bytes(self.config.segment_bytes);
-            let opened = DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config);
-            let mut store = opened
+        let should_fail_sync = self.config.syncs && self.audits.random();
+        let (group, node) = self.owner;
+        for is_first_process in [true, false] {
+            let config = StoreConfig::new(copy.files(), self.safety(), self.audits.random())
+                .with_segment_bytes(self.config.segment_bytes);
+            let mut store = DiskStorage::open(Path::new(DATA), group, node, &config)
                 .map_err(|error| error.detail())?
                 .ok_or("the store is missing")?;
             let stored = store.load().map_err(|error| error.detail())?;
             expected.loaded(&stored, &mut store.wal(), false)?;
 
-            let count = if is_first {
+            let batch_count = if is_first_process {
                 4
             } else {
                 self.audits.random_range(0..2)
             };
-            let batches: Vec<_> = (1..=count)
+            let batches: Vec<_> = (1..=batch_count)
                 .map(|ahead| batch_after(&stored, ahead, &mut self.audits))
                 .collect();
-            if is_first {
+            if is_first_process {
                 let crash = (Trap::Crash, self.audits.random_range(0..3));
-                copy.set_trap(Some(if fails_sync {
+                let trap = if should_fail_sync {
                     (Trap::FailedSync, 0)
                 } else {
                     crash
-                }));
+                };
+                copy.set_trap(Some(trap));
             }
 
-            let is_safe = commit(&mut store, &batches).is_ok();
+            let is_durable = commit(&mut store, &batches).is_ok();
             expected.written(batches);
-            if is_safe {
+            if is_durable {
                 expected.synced();
             }
+
+            // After a failed sync, the next process starts with the same page cache.
             copy.end_process();
-            if !(is_first && fails_sync) {
+            let keeps_power = is_first_process && should_fail_sync;
+            if !keeps_power {
                 self.cut_power_of(&copy);
             }
         }
@@ -1050,13 +1060,13 @@ impl Drive {
         expected.check(&stored, &mut wal)
     }
 
-    /// After damage, copies the peers and hashes from `expected`, since the store doesn't promise
-    /// to keep them. They can vanish even after the next start, for example when a power loss
-    /// destroys the bookmark holding them.
-    fn exempt_damage(&self, found: &mut Stored, expected: &Stored) {
+    /// Excludes the peers and hashes from a comparison with `expected` if the disk was ever
+    /// damaged. The store doesn't promise to keep them then, even after the next start, because a
+    /// power loss may destroy the bookmark that holds them.
+    fn exempt_damage(&self, loaded: &mut Stored, expected: &Stored) {
         if self.was_damaged {
-            found.peers = expected.peers.clone();
-            found.hashes = expected.hashes.clone();
+            loaded.peers = expected.peers.clone();
+            loaded.hashes = expected.hashes.clone();
         }
     }
 
@@ -1066,7 +1076,7 @@ impl Drive {
         self.copy_of_disk(seed)
     }
 
-    /// The delay is random, and grows with the size of the files.
+    /// Delays the next audit by a random number of syncs that grows with the size of the files.
     fn postpone_audit(&mut self) {
         self.audit_in += self
             .audits
@@ -1087,27 +1097,29 @@ impl Drive {
     fn find_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
         let files = copy.files();
         let directory = Path::new(DATA).join(SNAPSHOTS);
-        let found = DiskStorage::inspect(&files, Path::new(DATA), self.owner.0, self.owner.1)
-            .ok()
-            .flatten();
-        let open = |owner| {
-            Store::open(
-                table_files(&files, &directory, &ReadFault::default()),
-                owner,
-            )
-            .ok()
+        let (group, node) = self.owner;
+        let load_checkpoint = || {
+            let (identity, ..) =
+                DiskStorage::inspect(&files, Path::new(DATA), group, node).ok()??;
+            let engine_files = table_files(&files, &directory, &ReadFault::default());
+            let (checkpoint, _) = Store::open(engine_files, identity.boot_id)
+                .ok()?
+                .checkpoint()?;
+            Some(checkpoint)
         };
-        let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
 
+        let has_checkpoint = load_checkpoint().is_some_and(|checkpoint| {
+            let is_same = (checkpoint.index, checkpoint.term) == (info.index, info.term);
+            // The copy has no bit flips, so it may hold a newer checkpoint that the node couldn't
+            // read.
+            is_same || (self.was_damaged && checkpoint.index > info.index)
+        });
         let is_set_aside = self
             .disk
             .files()
             .kind(&directory.join(tables::DAMAGED))
             .is_some();
-        // The copy has no bit flips, so it may hold a newer checkpoint that the node couldn't read.
-        let is_newer = |found: &SnapshotInfo| self.was_damaged && found.index > info.index;
-        let is_same = |found: &SnapshotInfo| (found.index, found.term) == (info.index, info.term);
-        if found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside {
+        if has_checkpoint || is_set_aside {
             return Ok(());
         }
         Err(format!("the checkpoint of entry {} is missing", info.index))
@@ -1140,27 +1152,27 @@ fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     }
 }
 
-/// Flips a bit in the first of the `places` from [`DiskWal::locate_vote`], and usually in the
-/// others too, since a later summary would make up for it. Returns whether the last place, the
+/// Flips bits in the `ranges` from [`DiskWal::locate_vote`]. Returns whether the last range, the
 /// safety marker, is intact.
+///
+/// The first range is always hit. The others usually are too, since the store could otherwise
+/// recover the vote from a later summary.
 fn flip_vote(
     disk: &SimulatedDisk,
-    places: &[(PathBuf, std::ops::Range<u64>)],
+    ranges: &[(PathBuf, std::ops::Range<u64>)],
     rng: &mut SmallRng,
 ) -> bool {
-    let share = [0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)];
-    let mut is_spared = true;
-    for (at, (path, offsets)) in places.iter().enumerate() {
-        is_spared = at > 0 && !rng.random_bool(share);
-        if !is_spared {
-            disk.flip(
-                path,
-                rng.random_range(offsets.clone()),
-                1 << rng.random_range(0..8),
-            );
+    let flip_probability = [0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)];
+    let mut is_last_intact = true;
+    for (position, (path, offsets)) in ranges.iter().enumerate() {
+        let should_flip = position == 0 || rng.random_bool(flip_probability);
+        if should_flip {
+            let offset = rng.random_range(offsets.clone());
+            disk.flip(path, offset, 1 << rng.random_range(0..8));
         }
+        is_last_intact = !should_flip;
     }
-    is_spared
+    is_last_intact
 }
 
 fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {

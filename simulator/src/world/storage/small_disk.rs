@@ -27,13 +27,10 @@ pub enum Squeeze {
 struct OtherProcess {
     squeeze: Squeeze,
     until: Instant,
-    /// Bytes left free.
     left: u64,
-    /// Total bytes available to the node.
     usable: u64,
 }
 
-/// A small disk's capacity, which a competing process may reduce.
 #[derive(Debug, Default)]
 pub(super) struct SmallDisk {
     other: Option<OtherProcess>,
@@ -43,7 +40,7 @@ pub(super) struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// `used` is the size of the node's files.
+    /// Starts a competing process that leaves little free beyond the node's `used` bytes.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
         let left = match squeeze {
             Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
@@ -65,7 +62,6 @@ impl SmallDisk {
         self.other = None;
     }
 
-    /// Reclaims `bytes` from the competing process.
     pub(super) fn give_back(&mut self, bytes: u64) {
         if let Some(other) = &mut self.other {
             other.usable += bytes;
@@ -76,11 +72,12 @@ impl SmallDisk {
         self.state = bytes;
     }
 
-    /// A new process starts with a measurement.
     pub(super) fn force_measurement(&mut self) {
         self.measure_at = Instant::ZERO;
     }
 
+    /// Returns whether a measurement is due. If so, schedules the next one and ends any expired
+    /// squeeze.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if now < self.measure_at {
             return false;

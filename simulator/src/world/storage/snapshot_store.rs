@@ -1,8 +1,7 @@
 //! A node's snapshot thread: the real snapshot store plus simulated latency.
 //!
 //! Jobs run one at a time. A job's file operations all happen when it completes, or partially if
-//! the process dies first. Other jobs may overtake a checkpoint, because a real node writes those
-//! on a separate thread. Nodes without a disk keep their snapshots in memory.
+//! the process dies first. Nodes without a disk keep their snapshots in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,8 +21,8 @@ use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
 
-/// Caps the time to write a snapshot or checkpoint. It's fixed by the disk's speed at the start,
-/// and a hung disk may recover soon after, so later jobs mustn't be held up much longer.
+/// Caps the time to write a snapshot or checkpoint. That time is fixed when the job starts, so
+/// without a cap, a disk that hung briefly would block later jobs long after it recovered.
 const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 
 /// A kind of snapshot or WAL work that can be delayed on its own.
@@ -49,15 +48,12 @@ pub(crate) struct SnapshotStore {
     config: DiskConfig,
     rng: SmallRng,
     kept: Box<dyn snapshot::SnapshotStore>,
-    /// A durable node's tables.
     store: Option<Arc<Store>>,
     /// The first job is in progress.
     work: VecDeque<Job>,
-    /// Extra time for verifying a received snapshot.
     seal_delay: Duration,
     /// One-shot extra time per kind of step.
     delays: BTreeMap<Step, Duration>,
-    /// How many `delays` have been applied.
     delayed: u64,
 }
 
@@ -108,7 +104,6 @@ impl SnapshotStore {
         }
     }
 
-    /// Performs the current job, if any.
     pub(crate) fn end(
         &mut self,
         wal: &mut dyn Wal,
@@ -141,7 +136,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Like [`end`](Self::end), but as if an in-memory store were out of space.
+    /// Like [`end`](Self::end), but fails jobs that need space, to simulate a full in-memory store.
     pub(super) fn end_without_space(
         &mut self,
         wal: &mut dyn Wal,
@@ -161,13 +156,12 @@ impl SnapshotStore {
         Ok(event)
     }
 
-    /// Starts the next job, if any, and returns its duration.
     pub(super) fn begin(&mut self) -> Option<Duration> {
         let sync_time = self.config.sample_duration(&mut self.rng);
-        if self.work.len() > 1
-            && matches!(self.work[0], Job::Save(..))
-            && self.rng.random_ratio(7, 8)
-        {
+
+        // Other jobs usually overtake a checkpoint, which a real node writes on another thread.
+        let can_overtake = self.work.len() > 1 && matches!(self.work[0], Job::Save(..));
+        if can_overtake && self.rng.random_ratio(7, 8) {
             self.work.rotate_left(1);
             return self.begin();
         }
@@ -244,12 +238,14 @@ impl SnapshotStore {
 
     /// The newest snapshot or checkpoint held by the table database.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
-        let views = self
+        let snapshots = self
             .kept
             .list()
             .into_iter()
             .filter(|info| self.is_in_store(info));
-        views.chain(self.checkpoint()).max_by_key(|info| info.index)
+        snapshots
+            .chain(self.checkpoint())
+            .max_by_key(|info| info.index)
     }
 
     /// Whether the table database holds this snapshot, so that no file is needed.
@@ -265,7 +261,6 @@ impl SnapshotStore {
         matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
-    /// The index of the received snapshot being verified.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
         if !self.is_sealing() {
             return None;
@@ -285,7 +280,6 @@ impl SnapshotStore {
         self.kept.open(info.id)
     }
 
-    /// The term of the snapshot or checkpoint at `index`.
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept
             .list()

@@ -1,5 +1,3 @@
-//! A host's drive, and the storage threads of its current process.
-
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
@@ -34,8 +32,8 @@ const LAST_CHANGES_MAX: u32 = 8;
 /// file to recording it in the WAL.
 const SNAPSHOT_CHANGES: Range<u32> = 2..9;
 
-/// A new term or vote is damaged within this many syncs, since later the WAL's summaries and the
-/// registers hold copies of it.
+/// How many syncs after a new term or vote it may be damaged. Any later, and the WAL's summaries
+/// and the registers would hold copies of it.
 const VOTE_SYNCS_MAX: u32 = 6;
 
 /// A fault armed in advance, to hit a durable node at a chosen moment.
@@ -58,7 +56,6 @@ struct Counters {
     audits: u64,
     votes_audited: u64,
     votes_damaged: u64,
-    /// Delayed snapshot store steps on earlier volumes.
     slow_steps: u64,
 }
 
@@ -66,22 +63,18 @@ struct Counters {
 pub struct Volume {
     node: NodeId,
     drive: Option<Drive>,
-    /// `Some` while a durable node runs.
     thread: Option<DiskThread>,
     snapshot_store: SnapshotStore,
     speed: DiskConfig,
     rng: SmallRng,
     is_snapshot_store_full: bool,
-    /// The trap armed for the current process.
     trap: Option<DiskTrap>,
     crashes_at_install: bool,
     rot_after_start: Option<u64>,
     rots_at_seal: bool,
     rots_at_vote: bool,
-    /// Syncs left until [`damage_vote`](Self::damage_vote).
     vote_due_in: Option<u32>,
     votes: SmallRng,
-    /// Whether a trap killed the last process.
     was_trapped: bool,
     closes_at_kill: bool,
     /// The log's terms and the current term as loaded, kept for
@@ -90,16 +83,14 @@ pub struct Volume {
     /// The snapshot that the node restored its log from. Earlier entries only serve peers.
     started_from: LogIndex,
     is_audited: bool,
-    /// The first violation found by a start or an audit.
     found: checkers::Result,
     counters: Counters,
 }
 
 impl Volume {
-    /// `starts` is the number of processes that have run on the host.
     pub(crate) fn new(world: &WorldConfig, id: u16, starts: u64, snapshot_store_seed: u64) -> Self {
-        let number = u64::from(id) << 32 | starts;
-        let mut rng = stream(world.seed, "disk", number);
+        let stream_number = u64::from(id) << 32 | starts;
+        let mut rng = stream(world.seed, "disk", stream_number);
         let drive = if world.node.durable {
             Some(Drive::new(
                 world.storage,
@@ -123,7 +114,7 @@ impl Volume {
             rots_at_seal: false,
             rots_at_vote: false,
             vote_due_in: None,
-            votes: stream(world.seed, "votes", number),
+            votes: stream(world.seed, "votes", stream_number),
             was_trapped: false,
             closes_at_kill: false,
             loaded: None,
@@ -144,10 +135,7 @@ impl Volume {
         self.snapshot_store.checkpoint().map(|info| info.index)
     }
 
-    /// Copies the disk, like a snapshot of the whole machine.
-    ///
-    /// # Panics
-    /// If there is no disk.
+    /// Copies a durable node's disk, like a snapshot of the whole machine.
     pub fn copy(&self) -> DataCopy {
         self.drive
             .as_ref()
@@ -207,6 +195,7 @@ impl Volume {
             drive.fail_next_lookup();
             return true;
         };
+
         let path = snapshot_path(&info);
         let len = drive
             .disk()
@@ -228,7 +217,6 @@ impl Volume {
         drive.flip(path, offsets, self.rng.random())
     }
 
-    /// Flips a few bits in the WAL or snapshots before the next start.
     pub(crate) fn rot_while_stopped(&mut self) {
         if let Some(drive) = &mut self.drive {
             drive.set_next_start(NextStart::Damaged);
@@ -240,7 +228,6 @@ impl Volume {
         self.rot_after_start = Some(choice);
     }
 
-    /// Flips a bit in the next received snapshot, just before it's verified.
     pub(crate) fn rot_at_seal(&mut self) {
         self.rots_at_seal = true;
     }
@@ -260,7 +247,6 @@ impl Volume {
         self.drive.as_ref()?.broken_data()
     }
 
-    /// Undoes all injected damage at the next start.
     pub(crate) fn return_lost_data(&mut self) {
         if let Some(drive) = &mut self.drive {
             drive.set_next_start(NextStart::Whole);
@@ -298,6 +284,7 @@ impl Volume {
         if self.thread.is_none() {
             return;
         }
+
         self.trap = Some(trap);
         drive.disk().set_trap(match trap {
             DiskTrap::Crash(changes) => Some((Trap::Crash, changes)),
@@ -353,13 +340,15 @@ impl Volume {
         }
     }
 
+    /// Measures a small disk if that is due, recording a violation if the node has used too much of
+    /// it.
     pub(crate) fn measure(
         &mut self,
         now: Instant,
         node: Option<&Node>,
-        state: &mut u64,
+        largest_state: &mut u64,
     ) -> Option<DiskSpace> {
-        let what = match self.drive.as_mut()?.measure(now, node, state) {
+        let what = match self.drive.as_mut()?.measure(now, node, largest_state) {
             Ok(space) => return space,
             Err(what) => what,
         };
@@ -384,14 +373,13 @@ impl Volume {
         self.snapshot_store.sealed_index()
     }
 
-    /// Returns whether the fault changed.
+    /// Sets or clears a disk fault, and returns whether that changed anything.
     pub(crate) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
         self.drive
             .as_mut()
             .is_some_and(|drive| drive.set_fault(fault) != fault)
     }
 
-    /// Disarms all pending traps.
     pub(crate) fn disarm_traps(&mut self) {
         self.trap = None;
         self.crashes_at_install = false;
@@ -402,7 +390,6 @@ impl Volume {
         }
     }
 
-    /// Swaps in an empty volume.
     pub(crate) fn replace(&mut self, world: &WorldConfig, starts: u64) {
         *self = Self {
             counters: Counters {
@@ -482,7 +469,7 @@ impl Volume {
             mut stored,
         } = mounted;
         let is_damaged = drive.was_damaged();
-        let checked = drive
+        let verdict = drive
             .acknowledged()
             .loaded(&stored, &mut store.wal(), is_damaged);
         load_newest(&mut snapshot_store, &tables, &mut stored)
@@ -507,7 +494,7 @@ impl Volume {
         self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
 
-        self.judge(checked);
+        self.judge(verdict);
         self.audit();
         if let Some(choice) = self.rot_after_start.take() {
             self.damage_snapshot(choice);
@@ -515,7 +502,6 @@ impl Volume {
         Some(stored)
     }
 
-    /// Whether a trap has killed the current process.
     pub(crate) fn has_crashed(&self) -> bool {
         self.trap.is_some()
             && self
@@ -528,6 +514,7 @@ impl Volume {
     /// file changes.
     pub(crate) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
+        // An orderly shutdown closes the store before the process ends.
         if std::mem::take(&mut self.closes_at_kill) && !was_trapped {
             self.thread = None;
             if let Some(drive) = &mut self.drive {
@@ -550,7 +537,7 @@ impl Volume {
             }
 
             // Dropping the store closes it, unless the process has already ended.
-            let unclosed = if self.rng.random_ratio(3, 4) {
+            let unclosed_thread = if self.rng.random_ratio(3, 4) {
                 Some(thread)
             } else {
                 drop(thread);
@@ -560,7 +547,7 @@ impl Volume {
                 self.counters.crashes_between_file_changes += 1;
             }
             drive.end_process();
-            drop(unclosed);
+            drop(unclosed_thread);
 
             self.trap = None;
             self.was_trapped = was_trapped;
@@ -573,7 +560,6 @@ impl Volume {
         &mut self.snapshot_store
     }
 
-    /// Without a disk, `read` sees an empty WAL.
     pub(crate) fn with_wal<R>(
         &mut self,
         read: impl FnOnce(&mut SnapshotStore, &mut dyn Wal) -> R,
@@ -608,20 +594,22 @@ impl Volume {
             .as_mut()
             .zip(self.thread.as_mut())
             .expect("a sync is in progress");
-        let is_due = drive.is_audit_due();
-        let is_audited_during = self.rng.random();
-        let (written, checked) = if is_due && is_audited_during && self.is_audited {
+
+        // An audit that is due happens either partway through the writes, or after them.
+        let is_audit_due = drive.is_audit_due();
+        let is_audit_midway = self.rng.random();
+        let (result, verdict) = if is_audit_due && is_audit_midway && self.is_audited {
             drive.audit_during(|acknowledged| thread.end_sync(acknowledged))
         } else {
             (thread.end_sync(drive.acknowledged()), Ok(()))
         };
-        written?;
+        result?;
 
-        let before = drive.stored().hard_state;
+        // A newly stored term or vote sometimes becomes a target for damage.
+        let previous_hard_state = drive.stored().hard_state;
         drive.acknowledged().synced();
-        if drive.stored().hard_state != before
-            && (self.rots_at_vote || self.votes.random_ratio(1, 3))
-        {
+        let has_new_vote = drive.stored().hard_state != previous_hard_state;
+        if has_new_vote && (self.rots_at_vote || self.votes.random_ratio(1, 3)) {
             let syncs = self.votes.random_range(0..VOTE_SYNCS_MAX);
             self.vote_due_in.get_or_insert(syncs);
         }
@@ -631,13 +619,13 @@ impl Volume {
 
         // Audit right after a failed sync, because the next one would rewrite the same pages and
         // hide the loss.
-        let has_failed = self
-            .trap
-            .take_if(|trap| *trap == DiskTrap::FailedSync && !drive.disk().has_trap())
-            .is_some();
-        let safe = drive.stored().number;
-        self.judge(checked);
-        if (is_due && !is_audited_during) || has_failed {
+        let has_sync_failed = self.trap == Some(DiskTrap::FailedSync) && !drive.disk().has_trap();
+        if has_sync_failed {
+            self.trap = None;
+        }
+        let durable_batch = drive.stored().number;
+        self.judge(verdict);
+        if (is_audit_due && !is_audit_midway) || has_sync_failed {
             self.audit();
         }
 
@@ -645,17 +633,17 @@ impl Volume {
             self.damage_vote();
         }
         self.vote_due_in = self.vote_due_in.and_then(|syncs| syncs.checked_sub(1));
-        Ok((safe, self.begin_sync()))
+        Ok((durable_batch, self.begin_sync()))
     }
 
-    /// Audits damage to the newest term and vote on a copy and, after [`Self::rot_at_vote`],
-    /// inflicts it for real.
+    /// Checks on a copy how the store handles damage to the newest term and vote. If
+    /// [`Self::rot_at_vote`] was called, also crashes the node and damages its real files.
     fn damage_vote(&mut self) {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return;
         };
 
-        let checked = if self.is_audited {
+        let verdict = if self.is_audited {
             self.counters.votes_audited += 1;
             drive.audit_vote(thread.wal())
         } else {
@@ -666,10 +654,9 @@ impl Volume {
             self.set_trap(DiskTrap::Crash(0));
             self.counters.votes_damaged += 1;
         }
-        self.judge(checked);
+        self.judge(verdict);
     }
 
-    /// Lets the store do its idle work, if that is due.
     pub(crate) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
         let Some((drive, thread)) = self.drive.as_mut().zip(self.thread.as_mut()) else {
             return Ok(());
@@ -680,8 +667,8 @@ impl Volume {
 
         drive.disk().run_background();
         if self.is_audited && self.rng.random_ratio(1, 16) {
-            let checked = drive.audit_damage(thread.wal());
-            self.judge(checked);
+            let verdict = drive.audit_damage(thread.wal());
+            self.judge(verdict);
         }
         Ok(())
     }
@@ -699,19 +686,19 @@ impl Volume {
                 if is_sealing && std::mem::take(&mut self.rots_at_seal) {
                     drive.flip_received();
                 }
-                if (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
-                    || (is_sealing && std::mem::take(&mut self.crashes_at_install))
-                {
+                let should_crash = (is_taking && self.trap == Some(DiskTrap::CrashAtTake))
+                    || (is_sealing && std::mem::take(&mut self.crashes_at_install));
+                if should_crash {
                     let changes = self.rng.random_range(SNAPSHOT_CHANGES);
                     self.trap = Some(DiskTrap::Crash(changes));
                     drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
 
-                let mut end = || snapshot_store.end(thread.wal());
+                let mut run_job = || snapshot_store.end(thread.wal());
                 if self.is_snapshot_store_full {
-                    drive.while_full(end)
+                    drive.while_full(run_job)
                 } else {
-                    end()
+                    run_job()
                 }
             }
             _ if self.is_snapshot_store_full => {
@@ -726,35 +713,36 @@ impl Volume {
         Ok((event, self.snapshot_store.begin()))
     }
 
+    /// Audits the drive's durability, and occasionally also its handling of damage and restarts.
     fn audit(&mut self) {
         if !self.is_audited {
             return;
         }
         let Some(drive) = &mut self.drive else { return };
 
-        let mut checked = drive.audit(
+        let mut verdict = drive.audit(
             &self.snapshot_store.files(),
             self.snapshot_store.newest_in_store(),
         );
-        if checked.is_ok()
+        if verdict.is_ok()
             && self.counters.audits % 3 == 2
             && let Some(thread) = &mut self.thread
         {
-            checked = drive.audit_damage(thread.wal());
+            verdict = drive.audit_damage(thread.wal());
         }
-        if checked.is_ok() && self.counters.audits % 16 == 7 {
-            checked = drive
+        if verdict.is_ok() && self.counters.audits % 16 == 7 {
+            verdict = drive
                 .audit_restart()
                 .map_err(|what| format!("if it fails and starts again, {what}"));
         }
 
         self.counters.audits += 1;
-        self.judge(checked);
+        self.judge(verdict);
     }
 
-    fn judge(&mut self, checked: Result<(), String>) {
+    fn judge(&mut self, verdict: Result<(), String>) {
         if self.found.is_ok() {
-            self.found = checked.map_err(|what| Violation::NotDurable {
+            self.found = verdict.map_err(|what| Violation::NotDurable {
                 node: self.node,
                 what,
             });
@@ -769,12 +757,13 @@ impl Volume {
         };
         self.found.clone()?;
 
-        // A damaged node counts nothing, and its interim log may end at a snapshot it has since
-        // replaced.
+        // A damaged node acknowledges nothing, and its temporary log may end at a snapshot that it
+        // has since replaced.
         if node.damaged_at().is_some() {
             return Ok(());
         }
 
+        // The node must not rely on a record that was found damaged at a start.
         let oldest = node.consensus().log().oldest().max(self.started_from + 1);
         if let Some(drive) = &self.drive
             && let Some(lost) = drive.lost().range(oldest..).next()
@@ -791,7 +780,7 @@ impl Volume {
         if index < stored.log.base().0 {
             return Ok(());
         }
-        let safe = self
+        let durable_term = self
             .snapshot_store
             .term_at(index)
             .or_else(|| stored.log.term_at(index));
@@ -799,7 +788,7 @@ impl Volume {
             node.me().node(),
             index,
             node.consensus().log().term_at(index),
-            safe,
+            durable_term,
         )
     }
 
@@ -819,10 +808,10 @@ impl Volume {
 
         let next = node.consensus().log().last() + 1;
         // An entry committed in a term that this node never reached was committed without it.
-        let may_be_counted = checkers
+        let may_have_acknowledged = checkers
             .committed_in(next)
             .is_some_and(|term| term <= stored_term);
-        if may_be_counted
+        if may_have_acknowledged
             && node.counters().recoveries == 0
             && let Some(term) = loaded.term_at(next)
             && checkers.committed_term(next) == Some(term)
@@ -843,7 +832,7 @@ impl Volume {
         envelope: &Envelope,
         message: &Message,
     ) -> checkers::Result {
-        let Some(safe) = self.stored().map(|stored| stored.hard_state) else {
+        let Some(durable) = self.stored().map(|stored| stored.hard_state) else {
             return Ok(());
         };
 
@@ -851,7 +840,7 @@ impl Volume {
             Destination::Peer { node, .. } => Some(node),
             Destination::Group | Destination::Aggregator { .. } => None,
         };
-        persisted::voted(node.me(), safe, envelope.term, to, message)?;
+        persisted::voted(node.me(), durable, envelope.term, to, message)?;
 
         if let Message::Installed(installed) = *message
             && let Some(stored) = self.stored()
@@ -859,7 +848,7 @@ impl Volume {
             persisted::installed(node.me().node(), installed, &stored.log)?;
         }
         if let Message::AppendAck(AppendAck { matched, .. }) = *message {
-            persisted::acknowledged(node.me().node(), envelope.term, matched, safe.term)?;
+            persisted::acknowledged(node.me().node(), envelope.term, matched, durable.term)?;
             // A later datagram in the same batch may have replaced the entry.
             if envelope.term == node.consensus().term() {
                 self.check_persisted(node, matched)?;

@@ -1,5 +1,3 @@
-//! Per-process monotonic clocks.
-
 use std::time::Duration;
 
 use hovercraft_core::UnixTime;
@@ -22,7 +20,7 @@ pub(crate) fn true_time_of_day(now: Instant) -> UnixTime {
     UnixTime::from_nanos(1_800_000_000_000_000_000) + now.since(Instant::ZERO)
 }
 
-/// Packet protectors count in microseconds.
+/// Converts to the microseconds that packet protectors use.
 pub(crate) fn wall_time(time: UnixTime) -> WallTime {
     time.as_nanos() / 1000
 }
@@ -34,7 +32,6 @@ const NOMINAL_RATE: u64 = 1_000_000;
 /// only stalls it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// The reference point in world time.
     world: Instant,
     /// The reading at `world` in nanoseconds, ignoring `floor`.
     local: i128,
@@ -57,17 +54,19 @@ impl Default for Clock {
 
 impl Clock {
     pub(crate) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
-        let drift = i64::from(config.drift_ppm_max);
-        let drift = if drift == 0 {
+        let drift_max = i64::from(config.drift_ppm_max);
+        let drift = if drift_max == 0 {
             0
         } else {
-            rng.random_range(-drift..=drift)
+            rng.random_range(-drift_max..=drift_max)
         };
-        let start = config.start_max.as_nanos() as u64;
-        let local = if start == 0 {
+
+        let start_min = config.start_min.as_nanos() as u64;
+        let start_max = config.start_max.as_nanos() as u64;
+        let local = if start_max == 0 {
             0
         } else {
-            rng.random_range(config.start_min.as_nanos() as u64..=start)
+            rng.random_range(start_min..=start_max)
         };
 
         let mut clock = Self {
@@ -95,16 +94,16 @@ impl Clock {
             return local;
         }
 
-        let nanos = (i128::from(local.as_nanos()) - self.local)
+        let local_nanos = (i128::from(local.as_nanos()) - self.local)
             .max(0)
             .unsigned_abs();
-        let scaled = nanos * u128::from(NOMINAL_RATE);
+        let scaled = local_nanos * u128::from(NOMINAL_RATE);
         // 128-bit division is slow, and only needed after hours.
-        let passed = u64::try_from(scaled).map_or_else(
-            |_| scaled.div_ceil(self.rate.into()),
-            |scaled| scaled.div_ceil(self.rate).into(),
-        );
-        self.world + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
+        let world_nanos = match u64::try_from(scaled) {
+            Ok(scaled) => u128::from(scaled.div_ceil(self.rate)),
+            Err(_) => scaled.div_ceil(self.rate.into()),
+        };
+        self.world + Duration::from_nanos(u64::try_from(world_nanos).unwrap_or(u64::MAX))
     }
 
     /// The rate never drops below half speed.
@@ -131,6 +130,7 @@ impl Clock {
         self.local = self.local.max(self.floor.as_nanos().into());
     }
 
+    /// Moves the reference point to `now`, so that later changes don't affect past readings.
     fn rebase(&mut self, now: Instant) {
         *self = Self {
             world: now,
@@ -140,14 +140,16 @@ impl Clock {
         };
     }
 
+    /// The reading at `world` in nanoseconds, ignoring any stall.
     fn unclamped(&self, world: Instant) -> i128 {
-        let scaled = u128::from(world.as_nanos().saturating_sub(self.world.as_nanos()))
-            * u128::from(self.rate);
-        let passed = u64::try_from(scaled).map_or_else(
-            |_| scaled / u128::from(NOMINAL_RATE),
-            |scaled| (scaled / NOMINAL_RATE).into(),
-        );
-        self.local + passed as i128
+        let world_nanos = world.as_nanos().saturating_sub(self.world.as_nanos());
+        let scaled = u128::from(world_nanos) * u128::from(self.rate);
+        // Avoid the slow 128-bit division where possible.
+        let local_nanos = match u64::try_from(scaled) {
+            Ok(scaled) => u128::from(scaled / NOMINAL_RATE),
+            Err(_) => scaled / u128::from(NOMINAL_RATE),
+        };
+        self.local + local_nanos as i128
     }
 }
 

@@ -1,5 +1,3 @@
-//! Virtual time and its scheduled events.
-
 use std::time::Duration;
 
 use hovercraft_core::MemberId;
@@ -39,7 +37,6 @@ pub(crate) enum ScheduledEvent {
     Applied { id: u16 },
 }
 
-/// A storage completion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Notice {
     Synced,
@@ -53,7 +50,6 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 pub(crate) struct EventQueue {
     now: Instant,
     events: Schedule<ScheduledEvent>,
-    /// Events handled at the current instant.
     events_now: u64,
 }
 
@@ -77,7 +73,6 @@ impl EventQueue {
         }
     }
 
-    /// Advances to the next event due by `end` and returns it, or else advances to `end`.
     pub(crate) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
         let Some((at, event)) = self.events.pop_until(end) else {
             self.now = end;
@@ -98,7 +93,6 @@ impl EventQueue {
         Some(event)
     }
 
-    /// Makes all pending disk, snapshot store and service work complete now.
     pub(crate) fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Stored};
         self.events.bring_forward(self.now, |event| {
@@ -106,7 +100,6 @@ impl EventQueue {
         });
     }
 
-    /// When the last datagram or exit notification now in flight will arrive.
     pub(crate) fn last_arrival(&self) -> Instant {
         use ScheduledEvent::{Arrive, Deliver, ProcessExit};
         let arrivals = self

@@ -10,7 +10,6 @@ use super::clock::Clock;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timer {
     clock: Clock,
-    /// In local time.
     deadline: Instant,
     /// The scheduled event's world time, or `FAR_FUTURE` if there is none.
     wakes_at: Instant,
@@ -29,14 +28,12 @@ impl Default for Timer {
     }
 }
 
-/// An event that the caller must schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WakeUp {
     pub(crate) at: Instant,
     pub(crate) number: u64,
 }
 
-/// The outcome of a wake-up event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fired {
     Due,
@@ -63,7 +60,6 @@ impl Timer {
         Some(self.wake_up(at))
     }
 
-    /// Changes the clock, and returns an event if an earlier one is needed.
     pub(crate) fn change_clock(
         &mut self,
         now: Instant,
@@ -73,6 +69,7 @@ impl Timer {
         self.set(self.deadline, now)
     }
 
+    /// Handles wake-up event `number`, consuming the deadline if it has passed.
     pub(crate) fn fired(&mut self, number: u64, now: Instant) -> Fired {
         if number != self.number {
             return Fired::NotDue(None);
@@ -86,7 +83,6 @@ impl Timer {
         Fired::Due
     }
 
-    /// Cancels the deadline when the process exits.
     pub(crate) fn clear(&mut self) {
         *self = Self {
             clock: self.clock,
