@@ -8,11 +8,8 @@ use rand::Rng;
 
 use crate::streams::{scramble, stream};
 
-/// Masks the parent seed.
 pub(super) const PARENT: u64 = (1 << 40) - 1;
-/// Marks a seed as a variation.
 const MARK: u64 = 0xfff << 52;
-/// Variations per parent.
 pub(super) const VARIATIONS: u64 = 1 << 12;
 /// Fraction of options that a variation doesn't inherit.
 const RESAMPLED: f64 = 0.1;
@@ -22,12 +19,11 @@ pub fn seed_of(swarm: u64, number: u64) -> u64 {
     scramble(swarm.wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }
 
-/// `number` must be below [`VARIATIONS`].
+/// Returns the seed of variation `number` of `parent`. `number` must be below [`VARIATIONS`].
 pub(super) fn variation(parent: u64, number: u64) -> u64 {
     MARK | number << 40 | parent
 }
 
-/// Returns the seed that determines the option `name`.
 pub(super) fn seed_for(seed: u64, name: &str) -> u64 {
     let is_inherited = seed & MARK == MARK && !stream(seed, name, u64::MAX).random_bool(RESAMPLED);
     if is_inherited { seed & PARENT } else { seed }

@@ -100,10 +100,8 @@ impl Simulation {
         text
     }
 
-    /// Parses a [`Case`] from its `Display` format.
-    ///
-    /// # Errors
-    /// Fails if an option or value is unknown, or the seed is missing.
+    /// Parses a [`Case`] from its `Display` format. Fails if an option or value is unknown, or the
+    /// seed is missing.
     pub fn parse(&self, text: &str) -> Result<Case, String> {
         Case::parse(&self.features(), text)
     }
@@ -111,14 +109,14 @@ impl Simulation {
     /// Formats `case` as command-line arguments, listing the enabled features instead of the
     /// disabled ones if that's shorter.
     pub fn arguments(&self, case: &Case) -> String {
-        let kept = self
+        let enabled = self
             .features()
             .into_iter()
             .filter(|feature| self.without(case, feature).is_some());
-        let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
+        let enabled: String = enabled.map(|feature| format!(",+{feature}")).collect();
         let long = case.to_string();
         let short = format!(
-            "--seed {} --without all{kept}{}",
+            "--seed {} --without all{enabled}{}",
             case.seed,
             case.overrides.with_all_features()
         );

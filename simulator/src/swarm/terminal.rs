@@ -72,7 +72,6 @@ struct Shared {
     endpoint: Endpoint,
     /// The endpoint's clock.
     local: Instant,
-    /// The command's clock.
     now: Instant,
     /// Deadline of the current wait, on the command's clock.
     until: Instant,

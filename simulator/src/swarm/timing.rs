@@ -1,5 +1,3 @@
-//! Time limits shared by phases, faults and operators.
-
 use std::time::Duration;
 
 /// How long the cluster has after the last fault to recover and answer all clients.

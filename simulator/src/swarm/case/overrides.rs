@@ -14,7 +14,6 @@ use crate::NetworkConfig;
 use crate::swarm::options::{ENOUGH_FOR_ALL_REPLIES, FaultId, Options};
 use crate::world::ExitDetectionConfig;
 
-/// A feature that `--without` can disable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Feature {
     pub(crate) name: &'static str,
@@ -201,7 +200,6 @@ pub(crate) fn feature_names() -> Vec<&'static str> {
     FEATURES.iter().map(|feature| feature.name).collect()
 }
 
-/// A numeric option that `--with` can set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quantity {
     pub(crate) name: &'static str,
@@ -305,10 +303,8 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Disables the feature `name`. `all` disables every `known` feature, and `+name` re-enables
-    /// one.
-    ///
-    /// # Errors
+    /// Disables the feature `name`, failing if it is not in `known`. `all` disables every known
+    /// feature, and `+name` re-enables one.
     /// Fails if the feature is not in `known`.
     pub fn leave_out(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
         if name == "all" {
@@ -316,15 +312,13 @@ impl Overrides {
             return Ok(());
         }
 
-        let feature = known
-            .iter()
-            .find(|known| **known == name.trim_start_matches('+'));
-        let feature = feature.ok_or_else(|| {
-            format!(
-                "unknown feature '{name}'; use `all` or one of: {}",
-                known.join(", ")
-            )
-        })?;
+        let bare_name = name.trim_start_matches('+');
+        let Some(feature) = known.iter().find(|known| **known == bare_name) else {
+            let names = known.join(", ");
+            return Err(format!(
+                "unknown feature '{name}'; use `all` or one of: {names}"
+            ));
+        };
 
         if name.starts_with('+') {
             self.without.remove(feature);
@@ -339,10 +333,8 @@ impl Overrides {
         self.without.contains(name)
     }
 
-    /// Sets a quantity given as `name=value`.
-    ///
-    /// # Errors
-    /// Fails if the name is unknown or the value is out of range.
+    /// Sets a quantity given as `name=value`, failing if the name is unknown or the value is out of
+    /// range.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let (name, value) = text
             .split_once('=')
@@ -459,17 +451,16 @@ fn write_list(
     write!(f, " --{name} {}", items.join(","))
 }
 
-/// Parses a duration such as `120ms` into microseconds.
 fn parse_micros(text: &str) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
+    let unit_start = text.find(|c: char| !c.is_ascii_digit())?;
+    let (number, unit) = text.split_at(unit_start);
+    let micros_per_unit = match unit {
         "us" => 1,
         "ms" => 1_000,
         "s" => 1_000_000,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(unit)
+    number.parse::<u64>().ok()?.checked_mul(micros_per_unit)
 }
 
 #[cfg(test)]

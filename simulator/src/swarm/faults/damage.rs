@@ -12,8 +12,8 @@ use crate::World;
 /// restores their data.
 pub(crate) const HELP_AFTER: Duration = Duration::from_millis(500);
 
-/// Flips a bit on the disk of the running node `id`, or arms any number of disks to rot at their
-/// next start and in the next snapshot they receive. Returns `None` if there was nothing to flip.
+/// Injects bit rot, either immediately on the running node `id`, or later on any number of disks,
+/// when they restart or receive a snapshot. Returns `None` if there was nothing to damage.
 pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option<()> {
     if rng.random_bool(0.6) {
         for id in 1..=world.hosts() {
@@ -34,14 +34,14 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
         return Some(());
     }
 
-    // The node may not have replayed the entries that exist only in its WAL yet.
-    let last = world
+    // Spare the entries that exist only in the WAL, unless the node has already replayed them.
+    let last_damageable = world
         .node(id)
         .map(|node| node.applied().max(node.consensus().log().first() - 1))?;
     let volume = world.host_mut(id).volume_mut();
     let base = volume.stored()?.log.base().0;
-    let is_damaged = if last > base && rng.random_bool(0.5) {
-        volume.damage_record(rng.random_range(base + 1..=last))
+    let is_damaged = if last_damageable > base && rng.random_bool(0.5) {
+        volume.damage_record(rng.random_range(base + 1..=last_damageable))
     } else {
         volume.damage_snapshot(rng.random())
     };
@@ -54,16 +54,17 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 /// Nodes in `affected` have lasting faults and don't count as sources, although a majority may need
 /// one of them.
 pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
-    let mut waiting = world.running();
-    waiting.retain(|id| world.leader().is_none() && is_lost(world, *id, affected));
+    let mut stuck_nodes = world.running();
+    stuck_nodes.retain(|id| world.leader().is_none() && is_lost(world, *id, affected));
 
-    for id in waiting {
+    for id in stuck_nodes {
         world.node_mut(id).kill();
         world.host_mut(id).volume_mut().return_lost_data();
         world.node_mut(id).start();
     }
 }
 
+/// Returns whether node `id` has damaged data that no running node outside `affected` can supply.
 fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some(node) = world.node(id) else {
         return false;
@@ -71,9 +72,11 @@ fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some(index) = node.damaged_at() else {
         return false;
     };
+
     let log = world.host(id).volume().stored().map(|stored| &stored.log);
     let term = log.and_then(|log| log.term_at(index));
     let needs_snapshot = log.is_some_and(|log| index <= log.base().0);
+
     let can_send = |other: u16| {
         let Some(peer) = world
             .node(other)
@@ -81,11 +84,14 @@ fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
         else {
             return false;
         };
+
         let has_entry = world.host(other).volume().intact_term_at(index) == term;
-        peer.stale_store().is_none()
-            && (peer.snapshots().any(|info| info.index >= index)
+        let has_snapshot = || {
+            peer.snapshots().any(|info| info.index >= index)
                 || world.host(other).volume().checkpoint() >= Some(index)
-                || has_entry && (!needs_snapshot || peer.damaged_at().is_none()))
+        };
+        let can_repair_from_log = has_entry && (!needs_snapshot || peer.damaged_at().is_none());
+        peer.stale_store().is_none() && (has_snapshot() || can_repair_from_log)
     };
 
     !world

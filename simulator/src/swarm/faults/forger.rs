@@ -23,8 +23,7 @@ use crate::{Party, World};
 
 const FORGER_ADDRESS: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 9_000);
 
-/// How many recent requests to remember. Some of them will still be unanswered.
-const REQUESTS: usize = 32;
+const RECENT_REQUESTS_MAX: usize = 32;
 
 /// Forges messages from the most recent ones that it observed.
 #[derive(Debug, Default)]
@@ -35,45 +34,45 @@ struct Observations {
     /// Recent requests to a gateway or router.
     requests: VecDeque<RpcId>,
     /// Latest acknowledgement sent to an aggregator.
-    acknowledged: Option<(Envelope, AppendAck)>,
+    last_ack: Option<(Envelope, AppendAck)>,
     /// Last log index of the latest Append sent to an aggregator.
-    last: u64,
-    announced: Option<(Envelope, AggCommit)>,
+    last_index: u64,
+    last_commit: Option<(Envelope, AggCommit)>,
 }
 
 impl Forger {
     /// Observes all messages until the next [`heal`](crate::world::NetworkMut::heal).
     pub fn listen(&self, world: &mut World) {
-        let heard = Rc::clone(&self.0);
+        let observed = Rc::clone(&self.0);
         world.network_mut().lose_when(move |flight| {
-            let mut heard = heard.borrow_mut();
+            let mut observed = observed.borrow_mut();
             match (flight.what, flight.from, flight.to) {
                 ("request", Party::Client(number), Party::Gateway) => {
                     let header = Packet::new_checked(&flight.packet[..])
                         .and_then(|packet| Header::parse(&packet));
                     if let Ok(header) = header {
-                        heard.requests.push_back(RpcId {
+                        observed.requests.push_back(RpcId {
                             client: client_address(number),
                             rid: header.rid,
                         });
                     }
-                    if heard.requests.len() > REQUESTS {
-                        heard.requests.pop_front();
+                    if observed.requests.len() > RECENT_REQUESTS_MAX {
+                        observed.requests.pop_front();
                     }
                 }
                 ("append", _, Party::Aggregator(_)) => {
                     if let Some((_, Message::Append(append))) = message(flight.packet) {
-                        heard.last = append.last();
+                        observed.last_index = append.last();
                     }
                 }
                 ("append_ack", _, Party::Aggregator(_)) => {
                     if let Some((envelope, Message::AppendAck(ack))) = message(flight.packet) {
-                        heard.acknowledged = Some((envelope, ack));
+                        observed.last_ack = Some((envelope, ack));
                     }
                 }
                 ("agg_commit", ..) => {
                     if let Some((envelope, Message::AggCommit(commit))) = message(flight.packet) {
-                        heard.announced = Some((envelope, commit));
+                        observed.last_commit = Some((envelope, commit));
                     }
                 }
                 _ => {}
@@ -84,54 +83,64 @@ impl Forger {
 
     /// Sends forgeries based on the observed messages.
     pub fn forge(&self, world: &mut World, has_keys: bool, rng: &mut SmallRng) {
-        let heard = self.0.borrow();
+        let observed = self.0.borrow();
         let mut forged = Vec::new();
-        let mut captured = Vec::new();
+        let mut spoofed = Vec::new();
 
-        for &RpcId { client, rid } in &heard.requests {
+        for &RpcId { client, rid } in &observed.requests {
             forged.push((gateway_address(), write_feedback(&Feedback { rid, client })));
         }
-        if !heard.requests.is_empty() {
-            let here = NodeAddresses {
+        if !observed.requests.is_empty() {
+            let forger_addresses = NodeAddresses {
                 requests: FORGER_ADDRESS,
                 group_requests: FORGER_ADDRESS,
             };
             forged.push((
                 gateway_address(),
-                write_nodes(0, rng.random_range(0..1 << 20), 0, std::iter::once(here)),
+                write_nodes(
+                    0,
+                    rng.random_range(0..1 << 20),
+                    0,
+                    std::iter::once(forger_addresses),
+                ),
             ));
         }
 
-        if let Some((envelope, ack)) = &heard.acknowledged {
-            let all = Message::AppendAck(AppendAck {
-                matched: heard.last,
+        if let Some((envelope, ack)) = &observed.last_ack {
+            let ack_for_aggregator = Message::AppendAck(AppendAck {
+                matched: observed.last_index,
                 ..*ack
             });
-            forged.push((aggregator_address(), internal(envelope, &all)));
-            let direct = Message::AppendAck(AppendAck {
-                matched: heard.last,
+            forged.push((
+                aggregator_address(),
+                encode_internal(envelope, &ack_for_aggregator),
+            ));
+            let ack_for_leader = Message::AppendAck(AppendAck {
+                matched: observed.last_index,
                 arm: 0,
                 epoch: 0,
                 ..*ack
             });
-            forged.extend(nodes(world).map(|at| (at, internal(envelope, &direct))));
+            forged.extend(
+                peer_addresses(world).map(|to| (to, encode_internal(envelope, &ack_for_leader))),
+            );
         }
 
-        if let Some((envelope, commit)) = &heard.announced {
+        if let Some((envelope, commit)) = &observed.last_commit {
             let mut commit = commit.clone();
-            commit.commit = heard.last;
+            commit.commit = observed.last_index;
             for member in commit.members.iter_mut() {
-                member.matched = heard.last;
+                member.matched = observed.last_index;
             }
-            let packet = internal(envelope, &Message::AggCommit(commit));
-            forged.extend(nodes(world).map(|at| (at, packet.clone())));
+            let packet = encode_internal(envelope, &Message::AggCommit(commit));
+            forged.extend(peer_addresses(world).map(|to| (to, packet.clone())));
             if has_keys {
-                captured.extend(nodes(world).map(|at| (at, packet.clone())));
+                spoofed.extend(peer_addresses(world).map(|to| (to, packet.clone())));
             }
         }
-        drop(heard);
+        drop(observed);
 
-        for (to, packet) in captured {
+        for (to, packet) in spoofed {
             world
                 .network_mut()
                 .send_raw(aggregator_address(), to, packet);
@@ -142,11 +151,11 @@ impl Forger {
     }
 }
 
-fn nodes(world: &World) -> impl Iterator<Item = Address> + use<> {
+fn peer_addresses(world: &World) -> impl Iterator<Item = Address> + use<> {
     (1..=world.hosts()).map(peer_address)
 }
 
-fn internal(envelope: &Envelope, message: &Message) -> Bytes {
+fn encode_internal(envelope: &Envelope, message: &Message) -> Bytes {
     // Only the last packet of a fragmented message is sent, which is a valid test too.
     internal_packets(&message.emit(envelope))
         .pop()

@@ -40,7 +40,6 @@ const CHUNK_LOSS: f64 = 0.4;
 /// Maximum wall-clock error, in nanoseconds.
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
-/// Maximum delay that a `SlowStep` fault adds to a snapshot or WAL step.
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
 /// Steps that a `SlowStep` fault can delay, repeated for weight. `None` means node startup.
 const STEPS: [Option<Step>; 10] = {
@@ -64,15 +63,13 @@ pub(crate) struct Injector {
     /// Pending changes, keyed by time and a sequence number that breaks ties.
     due: BTreeMap<(Instant, u64), FaultChange>,
     changes: u64,
-    /// The `(from, to)` links that each active partition blocks.
+    /// The links that each active partition blocks, as `(from, to)`.
     cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
-    /// Paused nodes, and the fault that paused each.
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
     rollout: Option<Rollout>,
     backups: Backups,
     archiving: Option<Archiving>,
-    /// Nodes to restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
     late_commands: LateCommands,
@@ -84,19 +81,15 @@ pub(crate) struct Injector {
     traps: Traps,
     supervisor: Supervisor,
     service: ServiceFaults,
-    /// End of the fault phase.
     end: Instant,
-    /// Whether the clients still have to send the burst for a [`FaultKind::Tail`].
     wants_burst: bool,
 }
 
-/// How long a follower gets to store the burst of a [`FaultKind::Tail`] before it is paused.
 const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug)]
 enum FaultChange {
     Start(Fault),
-    /// Pauses a node for the rest of an active fault.
     Pause(FaultId, u16),
     /// Lets the clients cross the fault's partition and send a burst.
     FreeClients(FaultId),
@@ -121,11 +114,13 @@ impl Injector {
         for id in 1..=world.hosts() {
             world.host_mut(id).settings_mut().service_time = options.time_of_service();
         }
+
         let mut injector = Self {
             operator: Operator::new(options),
             rollout: Rollout::new(options, world),
             ..Self::default()
         };
+
         world.network_mut().impersonate(options.security.imposters);
         if options.security.forgeries {
             injector.forger.listen(world);
@@ -168,7 +163,6 @@ impl Injector {
         &self.operator.affected
     }
 
-    /// Describes the first unfinished membership change, backup, upgrade or repair.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
@@ -180,6 +174,7 @@ impl Injector {
             .or_else(|| self.service.unfinished(world))
     }
 
+    /// Polls the operators and ongoing faults, then starts or ends the faults that are due.
     pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
         if let Some(rollout) = &mut self.rollout {
             rollout.act(options, world, &mut self.operator);
@@ -209,6 +204,7 @@ impl Injector {
         }
     }
 
+    /// Pauses `node` until the partition `id` ends, unless it already has.
     fn pause_during(&mut self, world: &mut World, id: FaultId, node: u16) {
         let is_active = self.cuts.contains_key(&id);
         if is_active && world.node(node).is_some() && !self.paused.contains_key(&node) {
@@ -258,7 +254,7 @@ impl Injector {
         }
     }
 
-    /// Returns `None` if the fault has no suitable target.
+    /// Starts `fault`. Returns `None` if the fault has no suitable target.
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
@@ -292,6 +288,7 @@ impl Injector {
             }
             FaultKind::Kill => {
                 let id = victim(world, rng)?;
+
                 if options.changes_members() && !self.operator.can_spare(world, id) {
                     return None;
                 }
@@ -481,6 +478,7 @@ impl Injector {
         Some(())
     }
 
+    /// Has another process use up most of the free space on a node's disk.
     fn squeeze_disk(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
         let id = victim(world, rng)?;
         // Half of the squeezes last until the operator frees the space.
@@ -506,6 +504,7 @@ impl Injector {
         Some(())
     }
 
+    /// Delays the next occurrence of a random storage step on every node, or one node's startup.
     fn delay_step(
         &mut self,
         options: &Options,
@@ -530,6 +529,7 @@ impl Injector {
         Some(())
     }
 
+    /// Restarts a durable node and pauses it until `fault` ends.
     fn delay_startup(&mut self, world: &mut World, fault: Fault, rng: &mut SmallRng) -> Option<()> {
         let id = victim(world, rng)?;
         if !world.config().node.durable || self.paused.contains_key(&id) {
@@ -543,6 +543,7 @@ impl Injector {
         Some(())
     }
 
+    /// Isolates the leader together with the clients, so that it appends entries that never commit.
     fn start_tail(
         &mut self,
         options: &Options,
@@ -581,13 +582,13 @@ impl Injector {
             self.block(world);
         }
 
-        let freed: Vec<u16> = self
+        let paused_nodes: Vec<u16> = self
             .paused
             .iter()
-            .filter(|(_, by)| **by == id)
+            .filter(|(_, paused_by)| **paused_by == id)
             .map(|(node, _)| *node)
             .collect();
-        for node in freed {
+        for node in paused_nodes {
             self.paused.remove(&node);
             world.node_mut(node).resume();
         }
@@ -608,7 +609,7 @@ impl Injector {
         }
 
         if let Some(node) = self.impaired.remove(&id) {
-            repair(world, node);
+            clear_impairments(world, node);
         }
         if id.kind == FaultKind::SlowDisks {
             world
@@ -674,6 +675,8 @@ impl Injector {
         }
     }
 
+    /// Clears the faults of host `id`, and restarts its node if one of them stopped it or still
+    /// would.
     fn heal_host(&mut self, options: &Options, world: &mut World, id: u16) {
         let settings = world.host_mut(id).settings_mut();
         settings.processing = None;
@@ -681,7 +684,7 @@ impl Injector {
         world
             .network_mut()
             .set_distance(Party::Node(id), Duration::ZERO);
-        repair(world, id);
+        clear_impairments(world, id);
         world.node_mut(id).resume();
         world.disk_mut(id).set_fault(None);
         world.host_mut(id).disarm_faults();
@@ -690,8 +693,8 @@ impl Injector {
         // real process always exits after that.
         let is_stopping =
             options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
-        // A store's background job may have hit the disk fault, which only stops the node once it
-        // needs the result.
+        // A background job may have hit the disk fault. The node would only stop later, when it
+        // needs the job's result.
         let has_failed = self.down.iter().any(|(fault, down)| {
             matches!(
                 fault.kind,
@@ -705,7 +708,6 @@ impl Injector {
         }
     }
 
-    /// Stops the archiver permanently and checks its archive.
     pub(crate) fn finish_archive(&mut self, world: &mut World) {
         if let Some(mut archiving) = self.archiving.take() {
             archiving.lose_power(world);
@@ -724,7 +726,6 @@ impl Injector {
         self.block(world);
     }
 
-    /// Syncs the network's blocked links with the active partitions.
     fn block(&self, world: &mut World) {
         world.network_mut().reconnect();
         for &(from, to) in self.cuts.values().flatten() {
@@ -733,8 +734,8 @@ impl Injector {
     }
 }
 
-/// Removes the `SlowStep` delays. They outlast the other faults because most nodes only need a
-/// snapshot afterwards.
+/// Removes the `SlowStep` delays. They outlast the other faults, because most nodes only need a
+/// snapshot once those have ended.
 pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
     if options.processes.slow_steps {
         for id in 1..=world.hosts() {
@@ -754,7 +755,7 @@ fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
         return Some(());
     }
 
-    // A single disk either hangs or is merely slower than the others.
+    // A single disk is either slower than the others, or so slow that it appears to hang.
     let id = victim(world, rng)?;
     if rng.random_bool(0.6) {
         latency *= 100;
@@ -766,7 +767,7 @@ fn slow_down_disks(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     Some(())
 }
 
-fn repair(world: &mut World, id: u16) {
+fn clear_impairments(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
     world
         .host_mut(id)
@@ -774,7 +775,6 @@ fn repair(world: &mut World, id: u16) {
         .set_snapshot_store_full(false);
 }
 
-/// Asks about half of the nodes for a snapshot.
 fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
     for id in world.running() {
         if rng.random() && !world.host(id).is_paused() {
@@ -797,7 +797,6 @@ fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     }
 }
 
-/// Picks the target of a clock fault: usually a node, sometimes a client.
 fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
     let clients = options.clients.count();
     if rng.random_bool(0.2) {
@@ -810,7 +809,6 @@ fn up_to(max: Duration, rng: &mut SmallRng) -> Duration {
     Duration::from_nanos(rng.random_range(0..=max.as_nanos() as u64))
 }
 
-/// Installs the packet loss rules that apply throughout the fault phase.
 fn install_loss_rules(options: &Options, world: &mut World) {
     for (index, &share) in options.network.receiver_loss.iter().enumerate() {
         if share > 0.0 {

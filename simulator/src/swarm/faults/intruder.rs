@@ -24,7 +24,6 @@ use crate::checkers::Violation;
 use crate::swarm::options::Options;
 use crate::world::request_address;
 
-/// Not shared with any other client.
 const KEY: ClientKey = ClientKey {
     number: 777,
     rights: 0,
@@ -57,7 +56,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
         return None;
     }
 
-    let base = Extensions {
+    let defaults = Extensions {
         key: Some(KEY),
         cluster,
         ..Extensions::default()
@@ -69,6 +68,9 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             .is_some_and(|(_, key)| key == KEY.number)
     };
     let own_session = (log.first()..=log.last()).rev().find(is_own_session);
+    // 0: the operator revokes or reinstates the key. 1: an admin command. 2-3: a write in a stolen
+    // session. 4-5: a sessionless write. 6-11: a write in the intruder's own session, which it
+    // opens first if necessary.
     let choice = rng.random_range(0..12);
     // A bundle is valid only with the rid of its first operation.
     let mut rid = None;
@@ -82,7 +84,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             let extensions = Extensions {
                 admin: true,
                 key: None,
-                ..base
+                ..defaults
             };
             let body = command.encode_with(node.members_report().precondition());
             (extensions, body)
@@ -94,7 +96,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             });
             let extensions = Extensions {
                 admin: true,
-                ..base
+                ..defaults
             };
             let body = command.encode_with(node.members_report().precondition());
             (extensions, body)
@@ -107,7 +109,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             };
             let extensions = Extensions {
                 session: Some(nonce),
-                ..base
+                ..defaults
             };
             (extensions, Bytes::new())
         }
@@ -136,8 +138,8 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             {
                 let first_unacked = rng.random_range(1..3);
                 let window = log.settings().sessions.seq_window;
-                let seq =
-                    first_unacked + [0, window - 1, window, window + 1][rng.random_range(0..4)];
+                let offset = [0, window - 1, window, window + 1][rng.random_range(0..4)];
+                let seq = first_unacked + offset;
                 session = Some(Session {
                     client,
                     seq,
@@ -159,7 +161,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             let extensions = Extensions {
                 session,
                 bundle,
-                ..base
+                ..defaults
             };
             (extensions, Bytes::clone(&write.body))
         }

@@ -28,8 +28,8 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     if options.changes_members() {
         return BTreeSet::new();
     }
-    // In `raft` mode only the leader receives requests, so nobody notices that it's deaf. Neither
-    // can a router detect a deaf worker.
+    // Deafness would go undetected: in `raft` mode only the leader receives requests, and a router
+    // can't tell that a worker is deaf.
     if options.cluster.mode == Mode::Unreplicated
         || options.cluster.mode == Mode::Raft && kind == LastingFault::Deaf
     {
@@ -39,12 +39,13 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     let mut nodes = world.running();
     nodes.shuffle(&mut stream(options.seed, "lasting nodes", 0));
     if kind == LastingFault::Deaf {
+        // Move the leader to the front, so that it becomes the victim.
         nodes.sort_by_key(|id| Some(*id) != world.leader());
     }
-    let &[one, other, ..] = &nodes[..] else {
+    let &[victim, peer, ..] = &nodes[..] else {
         return BTreeSet::new();
     };
-    // The initial members need a connected majority without `one`.
+    // The initial members need a connected majority without `victim`.
     if (nodes.len() - 1) * 2 <= usize::from(options.cluster.nodes) {
         return BTreeSet::new();
     }
@@ -52,29 +53,30 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     match kind {
         LastingFault::OneWayCut => world
             .network_mut()
-            .block(Party::Node(one), Party::Node(other)),
+            .block(Party::Node(victim), Party::Node(peer)),
         LastingFault::Cut => {
             world
                 .network_mut()
-                .block(Party::Node(one), Party::Node(other));
+                .block(Party::Node(victim), Party::Node(peer));
             world
                 .network_mut()
-                .block(Party::Node(other), Party::Node(one));
+                .block(Party::Node(peer), Party::Node(victim));
         }
         LastingFault::Deaf => {
-            // The leader hears no retransmissions, so followers have to repeat these replies.
-            let mut first = 0..3;
+            // Drop a few replies. The leader hears no retransmissions, so followers have to repeat
+            // them.
+            let mut replies_to_drop = 0..3;
             let until = world.now() + Duration::from_millis(50);
             world.network_mut().lose_when(move |flight| {
-                flight.what == "response" && flight.at < until && first.next().is_some()
+                flight.what == "response" && flight.at < until && replies_to_drop.next().is_some()
             });
             world.network_mut().lose_when(move |flight| {
-                flight.to == Party::Node(one)
+                flight.to == Party::Node(victim)
                     && matches!(flight.from, Party::Client(_) | Party::Gateway)
             });
         }
         LastingFault::SlowDisk if options.disks.is_durable() => {
-            world.host_mut(one).volume_mut().set_speed(SLOW_DISK)
+            world.host_mut(victim).volume_mut().set_speed(SLOW_DISK)
         }
         LastingFault::SlowDisk => return BTreeSet::new(),
         LastingFault::NoMulticast if options.network.unicast => return BTreeSet::new(),
@@ -84,5 +86,5 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
             });
         }
     }
-    BTreeSet::from([one, other])
+    BTreeSet::from([victim, peer])
 }

@@ -13,9 +13,9 @@ use rand::seq::IndexedRandom;
 use crate::World;
 use crate::swarm::timing::HEAL_BOUND;
 
-/// An untargeted leap lasts this long, doubled up to `DOUBLINGS` times (about 6 days).
-const SHORTEST: Duration = Duration::from_secs(60);
-const DOUBLINGS: u32 = 13;
+/// An untargeted leap lasts this long, doubled up to `DOUBLINGS_MAX` times (about 6 days).
+const LEAP_MIN: Duration = Duration::from_secs(60);
+const DOUBLINGS_MAX: u32 = 13;
 
 /// Later timers are ignored, because a service may use them to mean "never".
 const HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -31,32 +31,31 @@ struct PendingTimer {
 
 /// Leaps to just before a distant timer, or by a random amount.
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
-    let distant: Vec<_> = pending_timers(world)
+    let distant_timers: Vec<_> = pending_timers(world)
         .into_iter()
-        .filter(|timer| timer.wait > SHORTEST / 60)
+        .filter(|timer| timer.wait > LEAP_MIN / 60)
         .collect();
 
     // Prefer the earliest timer: leaping past several deadlines expires the sessions first, which
     // often cancels the timers.
     let target = match rng.random_range(0..4) {
-        0 | 1 => distant.first(),
-        2 => distant.choose(rng),
+        0 | 1 => distant_timers.first(),
+        2 => distant_timers.choose(rng),
         _ => None,
     };
 
-    let by = match target {
+    let duration = match target {
         // The timer then fires amid requests and faults.
         Some(timer) => timer.wait - Duration::from_micros(rng.random_range(0..20_000)),
         // Integer arithmetic, because floating-point functions differ between machines.
         None => {
-            SHORTEST * (1 << rng.random_range(0..=DOUBLINGS))
-                + SHORTEST * rng.random_range(0..60) / 60
+            LEAP_MIN * (1 << rng.random_range(0..=DOUBLINGS_MAX))
+                + LEAP_MIN * rng.random_range(0..60) / 60
         }
     };
-    world.clocks_mut().leap(by);
+    world.clocks_mut().leap(duration);
 }
 
-/// Ends a run by leaping past the timers that are still pending.
 pub(crate) fn fire_remaining_timers(world: &mut World) {
     for leap in 0..FINAL_LEAPS {
         // The earliest timer gets its own leap, so that it can fire while its session is alive.

@@ -1,7 +1,4 @@
 //! Fault injection.
-//!
-//! The `injector` starts and ends each fault in the [schedule](super::Options::faults). The other
-//! modules implement the more complex kinds.
 
 pub(super) mod damage;
 mod forger;

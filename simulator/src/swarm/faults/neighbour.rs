@@ -20,10 +20,9 @@ const STEP: u64 = 1_000;
 /// A fault-free three-node cluster whose client keeps incrementing a register.
 pub(crate) struct Neighbour {
     world: World,
-    /// Head start over the cluster under test.
-    ahead: Duration,
+    head_start: Duration,
     writes: u64,
-    write_at: Instant,
+    next_write_at: Instant,
 }
 
 impl Neighbour {
@@ -42,9 +41,9 @@ impl Neighbour {
         world.elect();
         world.run_for(WRITE_EVERY);
         Some(Self {
-            ahead: world.now().since(Instant::ZERO),
+            head_start: world.now().since(Instant::ZERO),
             writes: 0,
-            write_at: Instant::ZERO,
+            next_write_at: Instant::ZERO,
             world,
         })
     }
@@ -52,23 +51,25 @@ impl Neighbour {
     /// Catches up with the cluster under test, `other`, and exchanges datagrams with it.
     pub(crate) fn act(&mut self, other: &mut World) {
         other.network_mut().pass_to(self.world.network_mut());
-        while self.world.step(other.now() + self.ahead) {}
+        while self.world.step(other.now() + self.head_start) {}
         self.world.network_mut().pass_to(other.network_mut());
-        if other.now() < self.write_at {
+        if other.now() < self.next_write_at {
             return;
         }
 
-        if let Some(what) = self.disturbance() {
+        if let Some(what) = self.find_interference() {
             other.report(Violation::ClustersMix { what });
         }
         self.writes += 1;
-        self.write_at = other.now() + WRITE_EVERY;
+        self.next_write_at = other.now() + WRITE_EVERY;
         self.world
             .client_mut(0)
             .submit(Class::Write, Request::Add(0, STEP).encode());
     }
 
-    fn disturbance(&mut self) -> Option<String> {
+    /// Describes any sign of interference: a violation, a stopped node, or a wrong or missing reply
+    /// to the last write.
+    fn find_interference(&mut self) -> Option<String> {
         if let Some(violation) = self.world.observer().violation() {
             return Some(violation.to_string());
         }

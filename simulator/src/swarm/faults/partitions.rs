@@ -7,7 +7,7 @@ use rand::seq::SliceRandom;
 use crate::swarm::options::Options;
 use crate::{Party, World};
 
-/// Splits the nodes and clients into two sides. Some clients can reach both.
+/// Splits the nodes and clients into two sides. About a third of the clients can reach both.
 pub(super) fn sides(
     options: &Options,
     hosts: u16,
@@ -19,6 +19,7 @@ pub(super) fn sides(
     let (one, other) = nodes.split_at(rng.random_range(0..nodes.len()));
     let mut sides: [Vec<Party>; 2] =
         [one, other].map(|side| side.iter().map(|id| Party::Node(*id)).collect());
+
     for client in 0..options.clients.count() {
         if let Some(side) = sides.get_mut(rng.random_range(0..3)) {
             side.push(Party::Client(client));
@@ -38,8 +39,8 @@ pub(super) fn sides(
     pairs
 }
 
-/// Extends a partition to the operators' hosts. Each either shares the fate of one node, which may
-/// be an isolated leader, or reaches all nodes.
+/// Extends a partition to the operators' hosts. Each operator either reaches all nodes, or has the
+/// same links blocked as one node, which may be an isolated leader.
 pub(super) fn with_operators(
     mut pairs: Vec<(Party, Party)>,
     world: &World,
@@ -52,18 +53,18 @@ pub(super) fn with_operators(
             world.leader(),
             Some(rng.random_range(1..=world.hosts())),
         ];
-        let beside = candidates[rng.random_range(0..3)];
-        let Some(node) = beside.map(Party::Node) else {
+        let nearest_node = candidates[rng.random_range(0..3)];
+        let Some(node) = nearest_node.map(Party::Node) else {
             continue;
         };
 
-        let place = |party| if party == node { operator } else { party };
-        let own: Vec<_> = pairs
+        let substitute = |party| if party == node { operator } else { party };
+        let operator_pairs: Vec<_> = pairs
             .iter()
             .filter(|(a, b)| [*a, *b].contains(&node))
-            .map(|(a, b)| (place(*a), place(*b)))
+            .map(|(a, b)| (substitute(*a), substitute(*b)))
             .collect();
-        pairs.extend(own);
+        pairs.extend(operator_pairs);
     }
     pairs
 }
@@ -75,25 +76,25 @@ pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> V
     )
 }
 
-/// Isolates the leader, possibly together with one follower.
 pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut inside: Vec<u16> = world.leader().into_iter().collect();
     if world.running().len() >= 5 {
         inside.push(rng.random_range(1..=world.hosts()));
     }
+
     let outside = (1..=world.hosts())
         .filter(|id| !inside.contains(id))
         .map(Party::Node);
-    outside
-        .flat_map(|a| {
-            inside
-                .iter()
-                .flat_map(move |&b| [(a, b.into()), (b.into(), a)])
-        })
-        .collect()
+    let mut pairs = Vec::new();
+    for outsider in outside {
+        for &insider in &inside {
+            pairs.push((outsider, insider.into()));
+            pairs.push((insider.into(), outsider));
+        }
+    }
+    pairs
 }
 
-/// Disconnects random pairs of nodes.
 pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = Vec::new();
     for a in 1..=hosts {
@@ -113,7 +114,6 @@ pub(super) fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party
     some_directions((1..=hosts).map(|id| (Party::Gateway, Party::Node(id))), rng)
 }
 
-/// Cuts each connection in one, both or neither direction.
 fn some_directions(
     connections: impl Iterator<Item = (Party, Party)>,
     rng: &mut SmallRng,
@@ -169,7 +169,6 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
     pairs
 }
 
-/// Cuts every node off from all other nodes and aggregators.
 pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
     let nodes = || (1..=world.hosts()).map(Party::Node);
     let senders = nodes().chain((0..world.config().aggregators).map(Party::Aggregator));

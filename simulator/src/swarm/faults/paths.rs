@@ -12,11 +12,11 @@ use crate::{Party, World};
 
 #[derive(Debug, Default)]
 pub(super) struct PathFaults {
-    /// The loss rule of each active multicast failure.
     rules: BTreeMap<FaultId, u64>,
 }
 
 impl PathFaults {
+    /// Starts a host move, NAT change or multicast failure, depending on the kind of fault `id`.
     pub(super) fn start(
         &mut self,
         options: &Options,
@@ -43,13 +43,15 @@ impl PathFaults {
                 world.network_mut().set_nat(client, nat);
             }
             FaultKind::NoMulticast => {
-                let party = [
+                // `None` breaks multicast for everyone.
+                let candidates = [
                     None,
                     None,
                     Some(Party::Node(victim)),
                     Some(Party::Aggregator(0)),
                     Some(Party::Gateway),
-                ][rng.random_range(0..5)];
+                ];
+                let party = candidates[rng.random_range(0..candidates.len())];
                 let rule = world.network_mut().lose_when(move |flight| {
                     flight.via == Via::Group
                         && party.is_none_or(|party| [flight.from, flight.to].contains(&party))
@@ -60,7 +62,7 @@ impl PathFaults {
         }
     }
 
-    /// A host move ends when DNS publishes the new address.
+    /// Ends fault `id`. For a host move, this means that DNS publishes the new address.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let Some(rule) = self.rules.remove(&id) {
             world.network_mut().remove_rule(rule);

@@ -11,9 +11,8 @@ use crate::{Party, World};
 
 /// Upper bounds for a jump, in seconds. Protectors tolerate 1 s of skew, rotate a salt after 30 s
 /// and forget it after 40 s.
-const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
+const JUMP_LIMITS_SECS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 
-/// Clock jumps to undo when their fault ends.
 #[derive(Debug, Default)]
 pub(super) struct SealFaults(BTreeMap<FaultId, ClockJump>);
 
@@ -32,12 +31,12 @@ impl SealFaults {
         id: FaultId,
         rng: &mut SmallRng,
     ) -> Option<()> {
-        let parties = parties(world);
-        let max = JUMPS.choose(rng)? * 1_000_000;
+        let parties = all_parties(world);
+        let max_micros = JUMP_LIMITS_SECS.choose(rng)? * 1_000_000;
         let seals = world.seals_mut()?;
 
         if rng.random_bool(0.4) {
-            let micros = rng.random_range(0..=max);
+            let micros = rng.random_range(0..=max_micros);
             for party in parties {
                 seals.shift_clock(party, micros);
             }
@@ -45,7 +44,7 @@ impl SealFaults {
         }
 
         let party = *parties.choose(rng)?;
-        let micros = rng.random_range(-max..=max);
+        let micros = rng.random_range(-max_micros..=max_micros);
         seals.shift_clock(party, micros);
         if rng.random_bool(0.5) {
             self.0.insert(id, ClockJump { party, micros });
@@ -64,13 +63,13 @@ impl SealFaults {
 
 /// Makes a client or network role reload its key file, which replaces its packet protector.
 pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
-    let mut parties = parties(world);
+    let mut parties = all_parties(world);
     parties.retain(|party| !matches!(party, Party::Node(_)));
     world.cluster_mut().reload_keys(*parties.choose(rng)?);
     Some(())
 }
 
-fn parties(world: &World) -> Vec<Party> {
+fn all_parties(world: &World) -> Vec<Party> {
     let clients = (0..world.clients().count()).map(Party::Client);
     let roles = (0..world.config().aggregators)
         .map(Party::Aggregator)

@@ -14,12 +14,12 @@ use crate::swarm::service::observed::Observed;
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceFaults {
-    /// At most one per run, because a replica waits 10 s between repairs.
+    /// The node whose state was corrupted. There's at most one per run, because a replica waits 10
+    /// s between repairs.
     damaged: Option<u16>,
 }
 
 impl ServiceFaults {
-    /// Makes the next write corrupt the state of node `id`.
     pub(super) fn damage(&mut self, world: &World, id: u16) {
         if self.damaged.is_none()
             && let Some(service) = world.applier(id).and_then(Observed::of)
@@ -78,7 +78,6 @@ impl ServiceFaults {
     }
 }
 
-/// Returns whether some running replicas are damaged and others aren't.
 fn replicas_differ(world: &World) -> bool {
     let states: BTreeSet<bool> = (1..=world.hosts())
         .filter_map(|id| world.applier(id))

@@ -22,8 +22,7 @@ use crate::{Party, World};
 /// Datagrams held per fault. Any excess is dropped, unless the fault only holds copies.
 const HELD_MAX: usize = 256;
 
-/// Reply copies held per fault.
-const REPLIES_MAX: usize = 48;
+const HELD_REPLIES_MAX: usize = 48;
 
 /// Time to verify a received snapshot, long enough for the held entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
@@ -32,8 +31,7 @@ const SEAL_DELAY: Duration = Duration::from_millis(8);
 /// being written.
 const BRIEF_SEAL_DELAY: Duration = Duration::from_micros(500);
 
-/// Message kinds that are delayed together.
-const KINDS: &[&[&str]] = &[
+const KIND_GROUPS: &[&[&str]] = &[
     &["append"],
     &["append", "heartbeat"],
     &["append_ack", "read_ack"],
@@ -79,8 +77,7 @@ impl Datagram {
     }
 }
 
-/// Message kinds that a `Filter` fault may drop.
-const FILTERED: &[&str] = &[
+const FILTERABLE_KINDS: &[&str] = &[
     "request",
     "response",
     "append",
@@ -91,21 +88,19 @@ const FILTERED: &[&str] = &[
     "vote_reply",
 ];
 
-/// The active faults that delay or filter datagrams.
 #[derive(Debug, Default)]
 pub(super) struct Stragglers(BTreeMap<FaultId, ActiveFault>);
 
 #[derive(Debug)]
 struct ActiveFault {
-    /// Id of the network's loss rule.
-    rule: u64,
+    loss_rule: u64,
     held: Rc<RefCell<Held>>,
 }
 
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<Datagram>,
-    /// `None` for client replies and filters.
+    /// The node whose messages are held, or `None` for client replies and filters.
     node: Option<u16>,
     /// Cuts the node off from its peers until it has verified its received snapshot.
     is_deaf: bool,
@@ -118,7 +113,8 @@ struct Held {
 }
 
 impl Stragglers {
-    /// Starts holding back messages to `node`, or copies of them.
+    /// Starts holding back a random selection of message kinds, or copies of them, on their way to
+    /// `node` or from it to the aggregator.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let is_brief = !id.number.is_multiple_of(2) && rng.random_bool(0.5);
         let seal_delay = if is_brief {
@@ -132,14 +128,16 @@ impl Stragglers {
             node: Some(node),
             ..Held::default()
         }));
+
         let node = Party::Node(node);
         let keeps_copies = rng.random_bool(0.3);
         let mut kinds = Vec::new();
-        for group in KINDS {
+        for group in KIND_GROUPS {
             if rng.random_bool(0.25) {
                 kinds.extend_from_slice(group);
             }
         }
+
         // A follower that is only missing entries can still fetch a snapshot.
         let is_follower = world
             .leader()
@@ -157,7 +155,7 @@ impl Stragglers {
         }
 
         let shared = held.clone();
-        let rule = world.network_mut().lose_when(move |flight| {
+        let loss_rule = world.network_mut().lose_when(move |flight| {
             let mut held = shared.borrow_mut();
             let is_affected = match (flight.from, flight.to) {
                 (from, Party::Aggregator(0)) => from == node,
@@ -181,36 +179,35 @@ impl Stragglers {
             }
             (is_late && !keeps_copies) || held.is_deaf
         });
-        self.0.insert(id, ActiveFault { rule, held });
+        self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
     /// Starts holding back copies of the replies to `client`, which must have a session.
     pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
         let held = Rc::<RefCell<Held>>::default();
         let shared = held.clone();
-        let rule = world.network_mut().lose_when(move |flight| {
+        let loss_rule = world.network_mut().lose_when(move |flight| {
             let datagrams = &mut shared.borrow_mut().datagrams;
             if matches!(flight.from, Party::Node(_))
                 && flight.to == Party::Client(client)
-                && datagrams.len() < REPLIES_MAX
+                && datagrams.len() < HELD_REPLIES_MAX
             {
                 datagrams.push(Datagram::capture(flight));
             }
             false
         });
-        self.0.insert(id, ActiveFault { rule, held });
+        self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
-    /// Starts dropping one kind of message, either from or to `node`.
     pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
-        let kind = FILTERED[rng.random_range(0..FILTERED.len())];
+        let kind = FILTERABLE_KINDS[rng.random_range(0..FILTERABLE_KINDS.len())];
         let is_outward = rng.random_bool(0.5);
-        let rule = world.network_mut().lose_when(move |flight| {
+        let loss_rule = world.network_mut().lose_when(move |flight| {
             let party = if is_outward { flight.from } else { flight.to };
             flight.what == kind && party == Party::Node(node)
         });
         let held = Rc::default();
-        self.0.insert(id, ActiveFault { rule, held });
+        self.0.insert(id, ActiveFault { loss_rule, held });
     }
 
     /// Delivers held entries while their node is verifying a received snapshot, making that
@@ -235,10 +232,10 @@ impl Stragglers {
             }
 
             let mut held = held.borrow_mut();
-            let sealed = held
+            let verifying_index = held
                 .node
                 .and_then(|node| world.host(node).volume().sealed_index());
-            match sealed {
+            match verifying_index {
                 Some(index) if !held.is_deaf && id.number.is_multiple_of(2) => {
                     held.is_deaf = true;
                     let is_early = |datagram: &mut Datagram| match message(&datagram.packet) {
@@ -249,6 +246,8 @@ impl Stragglers {
                     drop(held);
                     deliver(world, early);
                 }
+                // Release all remaining messages: right away for an odd-numbered fault, and
+                // otherwise once the snapshot is verified.
                 Some(_) if !held.is_deaf => ended.push(id),
                 None if held.is_deaf => ended.push(id),
                 _ => {}
@@ -268,10 +267,10 @@ impl Stragglers {
 
     /// Delivers the messages held by fault `id`. A no-op for other kinds of fault.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
-        let Some(ActiveFault { rule, held }) = self.0.remove(&id) else {
+        let Some(ActiveFault { loss_rule, held }) = self.0.remove(&id) else {
             return;
         };
-        world.network_mut().remove_rule(rule);
+        world.network_mut().remove_rule(loss_rule);
         if let Some(node) = held.borrow().node {
             world
                 .host_mut(node)
@@ -291,6 +290,7 @@ impl Stragglers {
     }
 }
 
+/// Injects held datagrams into the network, as if they had only now arrived.
 fn deliver(world: &mut World, datagrams: impl IntoIterator<Item = Datagram>) {
     for Datagram {
         from,

@@ -1,8 +1,8 @@
 //! Makes a deposed leader install a snapshot that ends within its divergent tail.
 //!
 //! Clients can't trigger this, because they retransmit the whole tail to the next leader, whose
-//! snapshot then ends after it. We keep them cut off and have that leader append a few settings
-//! entries instead.
+//! snapshot then ends after the tail. So the clients stay cut off, and the next leader appends a
+//! few settings entries instead.
 
 use hovercraft_core::LogIndex;
 
@@ -18,7 +18,6 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Returns the tail that the current leader is about to append.
     pub(super) fn begin(world: &World) -> Option<Self> {
         let leader = world.leader()?;
         Some(Self {
@@ -27,8 +26,8 @@ impl Tail {
         })
     }
 
-    /// Nudges the new leader towards compacting the tail's first index. Returns `true` once it has,
-    /// so that only a snapshot can replace the tail.
+    /// Nudges the new leader towards compacting its log past the tail's first index. Returns `true`
+    /// once it has, so that only a snapshot can replace the tail.
     pub(super) fn compact_successor(self, world: &mut World) -> bool {
         let Some(successor) = world.leader().filter(|id| *id != self.leader) else {
             return false;

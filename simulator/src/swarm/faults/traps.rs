@@ -14,17 +14,16 @@ use crate::swarm::options::RETAINED_MAX;
 use crate::world::DiskTrap;
 use crate::{Party, World};
 
-/// Exclusive upper bound on the file operations before a crash.
-const CHANGES_MAX: u32 = 60;
+const FILE_OPERATIONS_MAX: u32 = 60;
 
 /// How long install crashes outlast the other faults, since most lagging nodes only receive their
 /// snapshot then.
-const INSTALLS_WITHIN: Duration = Duration::from_millis(300);
+const INSTALL_CRASH_EXTENSION: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Default)]
 pub(super) struct Traps {
-    /// Until then, lagging nodes are forced to install a snapshot and crash doing so.
-    leaves_behind_until: Option<Instant>,
+    /// Until this time, lagging nodes are forced to install a snapshot, and crash doing so.
+    install_crashes_until: Option<Instant>,
 }
 
 impl Traps {
@@ -33,7 +32,7 @@ impl Traps {
         let trap = if rng.random_bool(0.3) {
             DiskTrap::CrashAtTake
         } else {
-            DiskTrap::Crash(rng.random_range(0..CHANGES_MAX))
+            DiskTrap::Crash(rng.random_range(0..FILE_OPERATIONS_MAX))
         };
         world.host_mut(id).volume_mut().set_trap(trap);
         if trap == DiskTrap::CrashAtTake && !world.host(id).is_paused() {
@@ -55,13 +54,13 @@ impl Traps {
     }
 
     pub(super) fn heal(&mut self, world: &mut World) {
-        if self.leaves_behind_until.is_some() {
-            self.arm_until(world.now() + INSTALLS_WITHIN, world);
+        if self.install_crashes_until.is_some() {
+            self.arm_until(world.now() + INSTALL_CRASH_EXTENSION, world);
         }
     }
 
     pub(super) fn unfinished(&self) -> Option<String> {
-        self.leaves_behind_until
+        self.install_crashes_until
             .map(|_| "nodes still crash when they install a snapshot".to_owned())
     }
 
@@ -75,16 +74,16 @@ impl Traps {
         }
 
         if self
-            .leaves_behind_until
+            .install_crashes_until
             .is_some_and(|until| until <= world.now())
         {
-            self.leaves_behind_until = None;
+            self.install_crashes_until = None;
             for id in 1..=world.hosts() {
                 world.host_mut(id).disarm_faults();
             }
         }
 
-        if self.leaves_behind_until.is_some()
+        if self.install_crashes_until.is_some()
             && let Some(leader) = leader_with_needed_wal(world)
         {
             world.node_mut(leader).take_snapshot();
@@ -92,14 +91,14 @@ impl Traps {
     }
 
     fn arm_until(&mut self, until: Instant, world: &mut World) {
-        self.leaves_behind_until = Some(until);
+        self.install_crashes_until = Some(until);
         for id in 1..=world.hosts() {
             world.host_mut(id).volume_mut().crash_at_install();
         }
     }
 }
 
-/// Returns the leader if some node could only catch up from its WAL.
+/// Returns the leader if some node is missing entries that the leader only has in its WAL.
 fn leader_with_needed_wal(world: &World) -> Option<u16> {
     let leader = world.leader()?;
     let log = |id| world.host(id).volume().stored().map(|stored| &stored.log);

@@ -15,45 +15,45 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 
-/// Fraction of backups taken from a specific node instead of the leader.
-const FROM_ANY_NODE: f64 = 0.2;
+const SPECIFIC_NODE_SHARE: f64 = 0.2;
 
 #[derive(Debug)]
 pub(crate) struct Backups {
     terminal: Terminal<Result<(Copied, MemorySnapshotStore), BackupError>>,
-    /// The running backup must reach this index.
-    promised: LogIndex,
+    required_index: LogIndex,
 }
 
 impl Default for Backups {
     fn default() -> Self {
         Self {
             terminal: Terminal::new(Purpose::Backups),
-            promised: 0,
+            required_index: 0,
         }
     }
 }
 
 impl Backups {
-    /// Starts a backup, unless one is running.
     pub(crate) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
         if self.terminal.is_busy() {
             return;
         }
 
         let from = match world.running().choose(rng) {
-            Some(&id) if rng.random_bool(FROM_ANY_NODE) => Some(id),
+            Some(&id) if rng.random_bool(SPECIFIC_NODE_SHARE) => Some(id),
             _ => None,
         };
         self.start(world, from);
     }
 
+    /// Starts a backup of node `from`, or of the leader, in which case it must include every
+    /// acknowledged write.
     fn start(&mut self, world: &mut World, from: Option<u16>) {
-        self.promised = if from.is_none() {
+        self.required_index = if from.is_none() {
             world.clients().acknowledged()
         } else {
             0
         };
+
         self.terminal
             .start(world, "backup", from, async move |operator| {
                 let mut snapshot_store = MemorySnapshotStore::new();
@@ -80,15 +80,16 @@ impl Backups {
         Some("a backup is not finished".to_owned())
     }
 
-    /// Polls the running backup, and checks it on completion.
     pub(crate) fn act(&mut self, world: &mut World) {
         let what = match self.terminal.poll(world) {
             None => return,
-            Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(
-                "the backup of {from} ends with entry {}, but entry {} was acknowledged before it \
-                 started",
-                info.index, self.promised
-            ),
+            Some(Ok((Copied { info, from, .. }, _))) if info.index < self.required_index => {
+                format!(
+                    "the backup of {from} ends with entry {}, but entry {} was acknowledged before \
+                     it started",
+                    info.index, self.required_index
+                )
+            }
             Some(Ok((Copied { info, from, .. }, mut store))) => match store.open(info.id) {
                 Ok(Some(backup)) => {
                     _ = world.cluster_mut().check_backup(from.0, backup);

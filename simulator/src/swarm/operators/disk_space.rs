@@ -1,8 +1,8 @@
 //! Supervisor and operator for nodes whose disks another process fills. See
 //! docs/internals/protocol/snapshots.md#disk-space.
 //!
-//! The operator only frees space on nodes that ask for it. As long as docs/reference/fault-model.md
-//! promises progress, it waits until the clients have been served.
+//! The operator only frees space on nodes that ask for it. While docs/reference/fault-model.md
+//! promises progress without its help, it first waits until the clients have been served.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use r2p2::Instant;
 use super::membership::Operator;
 use crate::{Party, World};
 
-const RESTART_EVERY: Duration = Duration::from_millis(100);
+const RESTART_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restarts nodes that ran out of disk space, as systemd would.
 #[derive(Debug, Default)]
@@ -28,9 +28,10 @@ impl Supervisor {
         if !world.config().storage.is_small || world.now() < self.restart_at {
             return;
         }
-        self.restart_at = world.now() + RESTART_EVERY;
+
+        self.restart_at = world.now() + RESTART_INTERVAL;
         for id in 1..=world.hosts() {
-            if has_exited(world, id) && !world.host(id).is_starting() {
+            if has_exited_on_full_disk(world, id) && !world.host(id).is_starting() {
                 world.tally_mut().count("restarts_for_space");
                 operator.restart(world, id);
             }
@@ -38,12 +39,12 @@ impl Supervisor {
     }
 }
 
-/// Frees space on nodes that report a shortage, unless the cluster should cope without.
+/// Frees space on nodes that report a shortage, unless the cluster should make progress regardless.
 pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
     for id in 1..=world.hosts() {
-        let is_asking = world.host(id).volume().is_squeezed()
-            && (has_exited(world, id) || reports_shortage(world, id));
-        if is_asking && (are_clients_served || !is_progress_promised(world, affected)) {
+        let needs_space = world.host(id).volume().is_squeezed()
+            && (has_exited_on_full_disk(world, id) || reports_shortage(world, id));
+        if needs_space && (are_clients_served || !is_progress_promised(world, affected)) {
             world.tally_mut().count("disks_freed_by_operator");
             world.host_mut(id).volume_mut().free_space();
         }
@@ -52,7 +53,7 @@ pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clie
 
 pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
     let id = (1..=world.hosts())
-        .find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
+        .find(|id| has_exited_on_full_disk(world, *id) && operator.may_restart(world, *id))?;
     Some(format!("n{id} ran out of disk space and exited"))
 }
 
@@ -80,7 +81,7 @@ fn has_intact_state(node: &Node) -> bool {
     node.damaged_at().is_none() && node.diverged_at().is_none() && node.stale_store().is_none()
 }
 
-fn has_exited(world: &World, id: u16) -> bool {
+fn has_exited_on_full_disk(world: &World, id: u16) -> bool {
     matches!(
         world.host(id).stopped(),
         Some(StopReason::Storage(StorageError::Full(_)))

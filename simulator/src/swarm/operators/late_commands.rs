@@ -26,7 +26,7 @@ pub struct LateCommands(Vec<Withheld>);
 struct Withheld {
     node: u16,
     command: AdminCommand,
-    seen: Precondition,
+    precondition: Precondition,
 }
 
 impl LateCommands {
@@ -36,11 +36,11 @@ impl LateCommands {
         let Some(target) = world.node(node) else {
             return;
         };
-        let seen = target.members_report().precondition();
+        let precondition = target.members_report().precondition();
         self.0.push(Withheld {
             node,
             command,
-            seen,
+            precondition,
         });
     }
 
@@ -67,12 +67,14 @@ impl LateCommands {
             .collect();
         for late in due {
             world.tally_mut().count("late_commands");
-            deliver(world, late.node, &late.command, late.seen);
+            deliver(world, late.node, &late.command, late.precondition);
         }
     }
 }
 
 impl Withheld {
+    /// Returns whether the command's precondition is stale, and is the node's only reason to refuse
+    /// it.
     fn is_due(&self, world: &World) -> bool {
         let Some(node) = world.node(self.node) else {
             return false;
@@ -80,6 +82,7 @@ impl Withheld {
         if world.host(self.node).is_paused() {
             return false;
         }
+
         let raft = node.consensus();
         let would_obey = match self.command {
             AdminCommand::Recover(_) => {
@@ -88,8 +91,8 @@ impl Withheld {
             _ => raft.is_leader() && raft.commit() == raft.log().last(),
         };
         would_obey
-            && Precondition::new(node.cluster(), raft.term(), raft.log().config_index())
-                != self.seen
+            && self.precondition
+                != Precondition::new(node.cluster(), raft.term(), raft.log().config_index())
     }
 }
 
@@ -98,8 +101,8 @@ impl Withheld {
 pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
     let Some(node) = world.node(id) else { return };
     if node.consensus().leader().is_some() && !world.host(id).is_paused() {
-        let seen = node.members_report().precondition();
-        deliver(world, id, &AdminCommand::Recover(id.into()), seen);
+        let precondition = node.members_report().precondition();
+        deliver(world, id, &AdminCommand::Recover(id.into()), precondition);
     }
 }
 
@@ -115,20 +118,25 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
         return None;
     }
 
-    let last = member
+    let latest_incarnation = member
         .map(MemberId::incarnation)
         .or_else(|| membership.removed.get(&NodeId(id)).copied())?;
     let applicant = Applicant {
         boot_id: FORMER_BOOT_ID,
-        after: Incarnation(last.0.checked_sub(1)?),
+        after: Incarnation(latest_incarnation.0.checked_sub(1)?),
         ..Applicant::announced(NodeId(id), world.host(id).addresses(), false)
     };
-    let seen = node.members_report().precondition();
-    deliver(world, leader, &AdminCommand::Add(applicant.into()), seen);
+    let precondition = node.members_report().precondition();
+    deliver(
+        world,
+        leader,
+        &AdminCommand::Add(applicant.into()),
+        precondition,
+    );
     Some(())
 }
 
-/// Reports a violation if the command has any effect.
+/// Hands `command` to node `id`, and reports a violation if it has any effect.
 fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
     let from = Address::new([10, 9, 8, 8], 888);
     let request = AdminRequest {
@@ -151,7 +159,7 @@ fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Preconditio
     }
 }
 
-/// Every withheld command would change one of these values.
+/// Returns the state that any of the withheld commands would change, if obeyed.
 fn command_footprint(node: &Node) -> (LogIndex, bool) {
     (
         node.consensus().log().last(),

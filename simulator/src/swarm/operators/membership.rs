@@ -31,17 +31,14 @@ use crate::world::{DataCopy, Launch, Unmounted};
 /// Interval between steps. A finished command triggers the next step immediately.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
 
-/// How long to wait for the group to reject a reused identity.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
 /// How long a power loss waits for all peers to record a later write batch from the node. Followers
 /// only report batches every 100 ms, so this often outlasts the fault phase.
 const WITNESSED_WITHIN: Duration = Duration::from_millis(400);
 
-/// Fraction of new members that `cluster add` announces before they start.
 const ANNOUNCED: f64 = 0.5;
 
-/// Fraction of replacements that are planned rather than caused by a machine failure.
 const PLANNED: f64 = 0.4;
 
 /// Works through membership tasks in order.
@@ -54,18 +51,15 @@ pub struct Operator {
     /// A node that started without data and hasn't been admitted yet.
     joining: Option<u16>,
     launch: Launch,
-    /// Nodes that a command may still add or remove, and when its last datagram will have arrived.
-    /// Until then, even a failed command can take effect.
+    /// Nodes that a command may still add or remove, each with the time by which the command's last
+    /// datagram will have arrived. Until then, even a failed command can take effect.
     commanded: BTreeMap<u16, Instant>,
-    /// Number of permanent machine failures.
     deaths: usize,
     /// The old data for [`Task::KeepCopy`], or `None` if it simulates a power loss.
     copy: Option<DataCopy>,
     unmounted: Option<Unmounted>,
-    /// Whether a failed machine may get its old volume back.
     returns_volumes: bool,
     attempt_at: Instant,
-    /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
     /// During an upgrade a node may refuse to start, which would block a `Recipe`.
@@ -78,31 +72,39 @@ pub struct Operator {
 
 #[derive(Clone, Copy, Debug)]
 enum Task {
-    /// Keeps a copy of a node's data as of write batch `number` until all peers know of a later
-    /// batch, and so must recognize it as stale. For a power loss, the copy is whatever reached the
-    /// disk.
+    /// Keeps a copy of a node's data as of write `batch`, until all peers know of a later batch and
+    /// so must recognize the copy as stale.
     KeepCopy {
         id: u16,
-        number: u64,
+        batch: u64,
         epoch: u64,
         until: Instant,
     },
     /// Waits for the group to replace the member whose data was rolled back.
-    RollBack { id: u16, member: MemberId },
+    RollBack {
+        id: u16,
+        member: MemberId,
+    },
     /// Waits for a node to rejoin without its volume, then restarts it with that volume.
-    WithholdVolume { id: u16 },
+    WithholdVolume {
+        id: u16,
+    },
     /// Runs a wiped node under its old identity, as a careless operator would, until it is
     /// rejected.
-    ReuseIdentity { id: u16, until: Instant },
-    /// Waits for the group to admit the joining node.
+    ReuseIdentity {
+        id: u16,
+        until: Instant,
+    },
     Admit,
-    /// Runs `cluster add`, then starts the node.
-    Add { id: u16, promote: bool },
-    /// Runs `cluster remove`.
-    Remove { id: u16, kills: bool },
-    /// Runs `cluster transfer`.
+    Add {
+        id: u16,
+        promote: bool,
+    },
+    Remove {
+        id: u16,
+        kills: bool,
+    },
     Transfer,
-    /// Follows a `Recipe`, such as a rolling restart.
     FollowRecipe,
 }
 
@@ -169,7 +171,6 @@ impl Operator {
         self.dead.remove(&id);
     }
 
-    /// Returns whether a node may restart from its disk.
     pub(super) fn may_restart(&self, world: &World, id: u16) -> bool {
         let is_rejected = matches!(
             world.host(id).stopped(),
@@ -292,27 +293,31 @@ impl Operator {
         }
     }
 
-    /// Returns the next task. `outcome` is set if a command has just finished.
+    /// Advances `task`, and returns the task to continue with. If a command has just finished,
+    /// `outcome` says whether it succeeded.
     fn advance(&mut self, world: &mut World, task: Task, outcome: Option<bool>) -> Option<Task> {
         match task {
             Task::KeepCopy {
                 id,
-                number,
+                batch,
                 epoch,
                 until,
             } => match known_batch(world, id) {
-                Some(known) if known > number => self.restore_copy(world, id, epoch, known),
+                Some(witnessed_batch) if witnessed_batch > batch => {
+                    self.restore_copy(world, id, epoch, witnessed_batch)
+                }
                 _ if !self.healed || (self.copy.is_none() && world.now() < until) => Some(task),
                 _ => None,
             },
             Task::RollBack { id, member } if world.host(id).member() == Some(member) => {
-                // Restarting lets the group replace the copy. The node would restart by itself, but
-                // logs an error if it goes too long without a leader.
-                if !world.host(id).is_starting()
-                    && world
+                // A restart lets the group replace the stale copy. The node would restart by
+                // itself, but logs an error if it goes too long without a leader.
+                let is_down_or_stale = || {
+                    world
                         .node(id)
                         .is_none_or(|node| node.stale_store().is_some())
-                {
+                };
+                if !world.host(id).is_starting() && is_down_or_stale() {
                     world.node_mut(id).kill();
                     world.node_mut(id).start_with(self.launch);
                 }
@@ -338,9 +343,11 @@ impl Operator {
             Task::WithholdVolume { id } => self.return_volume(world, id),
             Task::Admit => self.joining.map(|_| task),
             Task::FollowRecipe => self.follow_recipe(world, outcome),
+            // The remaining tasks wait for their command to finish.
             _ if outcome.is_none() => Some(task),
             Task::Add { id, promote } => {
-                self.end_change(world, id, outcome == Some(true) && !is_member(world, id));
+                let is_false_success = outcome == Some(true) && !is_member(world, id);
+                self.end_change(world, id, is_false_success);
                 self.start_admit(world, id, promote)
             }
             Task::Remove { id, kills } => {
@@ -356,7 +363,13 @@ impl Operator {
     }
 
     /// Rolls a node back to its saved copy, or simulates a power loss if there is none.
-    fn restore_copy(&mut self, world: &mut World, id: u16, epoch: u64, known: u64) -> Option<Task> {
+    fn restore_copy(
+        &mut self,
+        world: &mut World,
+        id: u16,
+        epoch: u64,
+        witnessed_batch: u64,
+    ) -> Option<Task> {
         if let Some(copy) = self.copy.take() {
             return self.roll_back(world, id, epoch, copy);
         }
@@ -364,7 +377,7 @@ impl Operator {
         let copy = world
             .host_mut(id)
             .volume_mut()
-            .copy_after_power_loss(known)?;
+            .copy_after_power_loss(witnessed_batch)?;
         let task = self.roll_back(world, id, epoch, copy)?;
         world.tally_mut().count("power_losses");
         Some(task)
@@ -402,7 +415,6 @@ impl Operator {
         recipe.wait(world, &mut self.terminal, Some(id));
     }
 
-    /// Starts `recipe`, unless an earlier command may still change the membership.
     fn start_recipe(&mut self, recipe: Recipe) -> Option<Task> {
         if !self.commanded.is_empty() {
             self.recipe = None;
@@ -412,8 +424,8 @@ impl Operator {
         Some(Task::FollowRecipe)
     }
 
-    /// Finishes `cluster add` or `remove`. `is_false_success` means that it reported an uncommitted
-    /// change.
+    /// Records that `cluster add` or `remove` has returned. `is_false_success` means that it
+    /// reported a change that isn't committed.
     fn end_change(&mut self, world: &mut World, id: u16, is_false_success: bool) {
         self.commanded.insert(id, world.last_arrival());
         if is_false_success {
@@ -424,20 +436,21 @@ impl Operator {
         }
     }
 
-    /// Returns `None` if the task isn't possible right now.
+    /// Starts the task for `fault`, or returns `None` if that isn't possible right now.
     fn begin(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.stable_membership(world)?.clone();
         let ids: Vec<u16> = members.members.keys().map(|id| id.node().0).collect();
         let target = ids[rng.random_range(0..ids.len())];
+
         match fault.id.kind {
             FaultKind::Join => {
                 let promote = rng.random_bool(0.8);
-                let free = |id: &u16| {
+                let is_free = |id: &u16| {
                     !ids.contains(id) && !self.dead.contains(id) && !self.commanded.contains_key(id)
                 };
-                let free: Vec<u16> = (1..=world.hosts()).filter(free).collect();
-                let id = *free.get(rng.random_range(0..free.len().max(1)))?;
+                let free_hosts: Vec<u16> = (1..=world.hosts()).filter(is_free).collect();
+                let id = *free_hosts.get(rng.random_range(0..free_hosts.len().max(1)))?;
                 if rng.random_bool(ANNOUNCED) {
                     Some(self.start_add(world, id, promote))
                 } else {
@@ -483,7 +496,8 @@ impl Operator {
         }
     }
 
-    /// Simulates the unplanned loss of a member's machine, and starts replacing it.
+    /// Simulates the unplanned loss of a member's machine and starts replacing it, unless the group
+    /// needs that member.
     fn fail_machine(
         &mut self,
         world: &mut World,
@@ -531,7 +545,7 @@ impl Operator {
         self.start_admit(world, id, true)
     }
 
-    /// Prepares a `Rollback` or `PowerLoss` of node `id`.
+    /// Saves the data that a `Rollback` or `PowerLoss` will later take node `id` back to.
     fn keep_copy(
         &mut self,
         world: &mut World,
@@ -541,9 +555,9 @@ impl Operator {
     ) -> Option<Task> {
         // A dead node's disk may hold batches that were never reported as safe.
         world.node(id)?;
-        let number = world.host(id).volume().stored()?.number;
+        let batch = world.host(id).volume().stored()?.number;
         // A node whose old data makes it the only voter would elect itself.
-        if number == 0 || world.host(id).started_as_sole_voter() || members.voters().count() < 3 {
+        if batch == 0 || world.host(id).started_as_sole_voter() || members.voters().count() < 3 {
             return None;
         }
 
@@ -556,7 +570,7 @@ impl Operator {
         }
         Some(Task::KeepCopy {
             id,
-            number,
+            batch,
             epoch: members.epoch,
             until,
         })
@@ -664,7 +678,6 @@ impl Operator {
             && self.can_lose(world, members, None)
     }
 
-    /// Returns whether `member` is running or will run again.
     fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
         let is_doomed = self.replaces_all && is_outdated(world, id);
@@ -679,38 +692,39 @@ impl Operator {
     /// promotions.
     fn can_lose(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
         let stays = |other: u16| Some(other) != id && !self.commanded.contains_key(&other);
-        let alive = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
-        let alive: BTreeSet<MemberId> = members.members.keys().copied().filter(alive).collect();
+        let survives = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
+        let survivors: BTreeSet<MemberId> =
+            members.members.keys().copied().filter(survives).collect();
 
-        let will_vote = |role| role != MemberRole::Learner { promote: false };
-        let future_voters = members
-            .members
-            .iter()
-            .filter(|(_, member)| will_vote(member.role));
-        let living = future_voters
-            .clone()
-            .filter(|(id, _)| alive.contains(id))
-            .count();
+        let mut future_voters = 0;
+        let mut surviving_future_voters = 0;
+        let mut has_dead_learner = false;
+        for (id, member) in &members.members {
+            if member.role == (MemberRole::Learner { promote: false }) {
+                continue;
+            }
+            future_voters += 1;
+            if survivors.contains(id) {
+                surviving_future_voters += 1;
+            } else if matches!(member.role, MemberRole::Learner { .. }) {
+                has_dead_learner = true;
+            }
+        }
 
         // A learner may be promoted just before it dies, and then its vote is missing.
-        let has_dead_learner = future_voters.clone().any(|(id, member)| {
-            matches!(member.role, MemberRole::Learner { .. }) && !alive.contains(id)
-        });
-        let missed = usize::from(has_dead_learner);
-        let voters = members.incoming().count();
-        let voting = members
+        let voters = members.incoming().count() + usize::from(has_dead_learner);
+        let surviving_voters = members
             .incoming()
-            .filter(|voter| alive.contains(voter))
+            .filter(|voter| survivors.contains(voter))
             .count();
 
-        members.is_quorum(|id| alive.contains(&id))
-            && living * 2 > future_voters.count()
-            && voting * 2 > voters + missed
+        members.is_quorum(|id| survivors.contains(&id))
+            && surviving_future_voters * 2 > future_voters
+            && surviving_voters * 2 > voters
     }
 
     /// Returns the leader's committed membership, unless it is joint or some node knows a newer
-    /// one. That includes members that are down but will return, and excludes nodes with a lasting
-    /// fault.
+    /// one. Members that are down but will return count too, but nodes with a lasting fault don't.
     fn stable_membership<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.nodes().members()?;
         let knows_newer =
@@ -733,7 +747,8 @@ impl Operator {
     }
 }
 
-/// A command without a timeout may only fail with a refusal that no retry can overcome.
+/// Reports `error`, unless it's a refusal that no retry can overcome. Nothing else may end a
+/// command that has no timeout.
 fn judge_failure(world: &mut World, error: &OperatorError) {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
     let is_final = |reason| {
@@ -758,27 +773,22 @@ fn judge_failure(world: &mut World, error: &OperatorError) {
 /// Returns the latest write batch of node `id` that all other members have recorded on disk.
 pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
-    let others = world
-        .nodes()
-        .members()?
-        .members
-        .keys()
-        .filter(|other| **other != member);
-    let known = |other: &MemberId| {
-        world
-            .host(other.node().0)
-            .volume()
-            .stored()?
-            .peers
-            .iter()
-            .find(|peer| peer.member == member)
+    let members = &world.nodes().members()?.members;
+
+    let batch_recorded_by = |other: &MemberId| {
+        let stored = world.host(other.node().0).volume().stored()?;
+        let peer = stored.peers.iter().find(|peer| peer.member == member)?;
+        Some(peer.stored)
     };
-    others
-        .map(|other| known(other).map_or(0, |peer| peer.stored))
+    members
+        .keys()
+        .filter(|other| **other != member)
+        .map(|other| batch_recorded_by(other).unwrap_or(0))
         .min()
 }
 
-/// Asks the checkers, because a leader may commit a change, report it and die between two polls.
+/// Returns whether node `id` is a member. Asks the checkers, because a leader may commit a change,
+/// report it and die between two polls.
 fn is_member(world: &World, id: u16) -> bool {
     world
         .checkers()
@@ -787,16 +797,16 @@ fn is_member(world: &World, id: u16) -> bool {
         .is_some()
 }
 
-/// Returns whether every client that needs node addresses knows a remaining member that `lives`. It
-/// learns the others from its next reply.
-fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
+/// Returns whether every client that needs node addresses knows at least one remaining member that
+/// is alive. Its next reply tells it about the others.
+fn clients_find(world: &World, members: &Membership, is_alive: impl Fn(u16) -> bool) -> bool {
     // A leaving member stays in the membership until the change completes.
-    let stays = |at: &Address| {
+    let stays = |address: &Address| {
         let mut staying = members
             .members
             .values()
             .filter(|member| member.role != MemberRole::Leaving);
-        staying.any(|member| member.addresses.requests == *at)
+        staying.any(|member| member.addresses.requests == *address)
     };
     world.clients().iter().all(|client| match client.group() {
         Receivers::Multicast(_)
@@ -807,7 +817,7 @@ fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool
         _ => client
             .nodes()
             .iter()
-            .any(|(id, at)| lives(id.0) && stays(at)),
+            .any(|(id, address)| is_alive(id.0) && stays(address)),
     })
 }
 

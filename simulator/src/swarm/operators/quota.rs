@@ -12,12 +12,11 @@ use crate::World;
 use crate::streams::stream;
 use crate::swarm::options::Options;
 
-/// Fraction of eligible runs that have this operator.
-const SHARE: f64 = 0.5;
+const RUN_SHARE: f64 = 0.5;
 
 pub(crate) struct QuotaOperator {
     rng: SmallRng,
-    next: Instant,
+    next_change_at: Instant,
 }
 
 impl QuotaOperator {
@@ -26,31 +25,32 @@ impl QuotaOperator {
         // A sessionless client isn't told about a refusal, so it would look like a lost request.
         let is_checkable =
             options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
-        if options.service.tables.is_none() || !is_checkable || !rng.random_bool(SHARE) {
+        if options.service.tables.is_none() || !is_checkable || !rng.random_bool(RUN_SHARE) {
             return None;
         }
 
         Some(Self {
             rng,
-            next: Instant::ZERO,
+            next_change_at: Instant::ZERO,
         })
     }
 
     pub(crate) fn act(&mut self, world: &mut World) {
-        if world.now() < self.next {
+        if world.now() < self.next_change_at {
             return;
         }
 
         // The small quota fits a few rows, so that deletes can get back under it.
-        let bytes =
-            [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
+        let quotas = [None, Some(0), Some(self.rng.random_range(0..400))];
+        let bytes = quotas[self.rng.random_range(0..quotas.len())];
+
         // There may be no leader, or it may be busy with another change.
-        if world
+        let result = world
             .cluster_mut()
-            .command(|node, now| node.set_quota(now, bytes))
-            .is_ok()
-        {
-            self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
+            .command(|node, now| node.set_quota(now, bytes));
+        if result.is_ok() {
+            self.next_change_at =
+                world.now() + Duration::from_millis(self.rng.random_range(10..200));
         }
     }
 }

@@ -28,7 +28,6 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::swarm::terminal::{BRIEFLY, Terminal, UNLIMITED};
 
-/// How long a stopping leader waits for a successor.
 const RESIGNS_FOR: Duration = Duration::from_millis(20);
 
 /// Speedups for a joining node's startup clock. Low ones let `cluster wait` see every step.
@@ -41,21 +40,18 @@ pub(super) type CommandResult = Result<bool, OperatorError>;
 
 #[derive(Debug)]
 pub(super) struct Recipe {
-    /// Nodes that have yet to be restarted.
     nodes: VecDeque<u16>,
     step: Step,
     loses_data: bool,
     /// Whether to run `can-stop` and `wait` per node, rather than only a cluster-wide `wait`.
     names_nodes: bool,
     join_speed: u32,
-    /// Permanent machine failures when the recipe started.
     deaths: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Start,
-    /// Running `cluster can-stop`.
     CanStop {
         id: u16,
     },
@@ -64,7 +60,6 @@ enum Step {
         id: u16,
         until: Instant,
     },
-    /// Running `cluster wait`, possibly after starting a node.
     Wait {
         started: Option<u16>,
     },
@@ -79,11 +74,7 @@ pub(super) enum Next {
 
 pub(super) enum Restart {
     WithData,
-    /// Join with an empty disk, at one of the [`JOIN_SPEEDS`].
-    Empty {
-        promote: bool,
-        speed: u32,
-    },
+    Empty { promote: bool, speed: u32 },
 }
 
 impl Recipe {
@@ -98,7 +89,6 @@ impl Recipe {
         }
     }
 
-    /// Restarts all live members in random order.
     pub(super) fn rolling_restart(
         world: &World,
         members: &Membership,
@@ -110,8 +100,8 @@ impl Recipe {
         let mut nodes: Vec<u16> = alive.map(|member| member.node().0).collect();
         nodes.shuffle(rng);
 
-        let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
-        let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
+        let are_all_alive = nodes.len() == members.members.len() && members.awaited.is_empty();
+        let names_nodes = !are_all_alive || members.voters().count() < 3 || rng.random_bool(0.3);
         let loses_data = !world.config().node.durable;
         Self {
             nodes: nodes.into(),
@@ -121,7 +111,8 @@ impl Recipe {
         }
     }
 
-    /// Keeps two nodes, enough to still test a stop that follows the wait for a restarted node.
+    /// Drops all but two nodes, which still tests stopping one node right after waiting for
+    /// another.
     pub(super) fn shorten(&mut self) {
         self.nodes.truncate(2);
     }
@@ -138,6 +129,7 @@ impl Recipe {
         if deaths > self.deaths {
             return Next::End;
         }
+
         match (self.step, outcome) {
             (Step::Start, _) if self.names_nodes => return self.next_node(world, terminal),
             (Step::Start, _) => self.wait(world, terminal, None),
@@ -155,6 +147,7 @@ impl Recipe {
         Next::Continue
     }
 
+    /// Moves on to the next node, asking `cluster can-stop` first if the recipe checks each node.
     fn next_node(&mut self, world: &mut World, terminal: &mut Terminal<CommandResult>) -> Next {
         let Some(id) = self.nodes.pop_front() else {
             return Next::End;
@@ -236,8 +229,8 @@ impl Recipe {
         });
     }
 
-    /// Checks the awaited nodes. They may have crashed since replying, so this only looks at facts
-    /// that survive a crash.
+    /// Checks that the nodes that `cluster wait` waited for have their final role. They may have
+    /// crashed since replying, so this only looks at facts that survive a crash.
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
         let members = world.checkers().newest_membership();
         let mut awaited: Vec<u16> = started.into_iter().collect();
@@ -245,7 +238,7 @@ impl Recipe {
             awaited.extend(members.members.keys().map(|member| member.node().0));
         }
 
-        let problem = |id: u16| {
+        let find_problem = |id: u16| {
             let member = match world.host(id).member() {
                 Some(member) if !world.host(id).is_gone() => members.get(member),
                 _ => None,
@@ -260,7 +253,7 @@ impl Recipe {
                 )),
             }
         };
-        if let Some(what) = awaited.into_iter().find_map(problem) {
+        if let Some(what) = awaited.into_iter().find_map(find_problem) {
             world.report(Violation::RecipeFails { what });
         }
     }

@@ -1,9 +1,9 @@
 //! A rolling upgrade during faults. See docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
 //! Nodes get the new binary in random order, by a restart or, if diskless, by replacement. Some are
-//! downgraded again; if that happens too late, they refuse to run and get the new binary back. The
-//! operator may hold the version change, or tell the leader not to wait for dead members. After the
-//! faults, every member must run the new binary and its version must be active.
+//! downgraded again, and get the new binary back if it's too late for the old one to run. The
+//! operator may also hold the version change, or tell the leader not to wait for dead members.
+//! After the faults, every member must run the new binary, and its version must be active.
 
 use std::time::Duration;
 
@@ -22,38 +22,31 @@ use crate::swarm::options::{Options, random_delay};
 use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal};
 use crate::swarm::timing::POLL_INTERVAL;
 
-/// Indices into the world's list of binaries.
 pub(super) const OLD: usize = 0;
 pub(super) const NEW: usize = 1;
 
 /// Probability that a step before the version change is a downgrade. Doubled when only one node is
 /// left to upgrade.
 const DOWNGRADE_SHARE: f64 = 0.3;
-/// Fraction of steps that restart all nodes together.
 const AT_ONCE: f64 = 0.25;
 
-/// Probability that a step releases the hold, once all members run the new binary.
 const RELEASES: f64 = 0.4;
 
 #[derive(Debug)]
 pub(crate) struct Rollout {
     rng: SmallRng,
-    /// Mean time between steps during the faults.
     pace: Duration,
     step_at: Instant,
     /// The new binary's version, if higher than the old one's.
     raised: Option<u32>,
-    /// Whether the version change has appeared in any log.
     is_proposed: bool,
     /// Whether the operator is holding the version change, or is about to.
     holds: bool,
-    /// Members that have ever run the new binary.
     ready: Vec<MemberId>,
     /// Nodes that `upgrade release` told the leader not to wait for, in any incarnation.
     excluded: Vec<NodeId>,
     /// A host that was deliberately downgraded, but hasn't started the old binary yet.
     downgraded: Option<u16>,
-    /// Whether more downgrades may follow.
     may_downgrade: bool,
     is_healed: bool,
     /// Runs `upgrade hold` and `upgrade release`. The next step retries on failure.
@@ -152,7 +145,8 @@ impl Rollout {
         }
     }
 
-    /// Tracks which members run the new binary, and checks the first version change entry.
+    /// Records which members run the new binary. When the version change first appears in a log,
+    /// checks that it isn't held back or premature.
     fn observe(&mut self, world: &mut World) {
         let Some(version) = self.raised else {
             return;
@@ -207,6 +201,8 @@ impl Rollout {
         }
     }
 
+    /// Takes one step: holds or releases the version change, downgrades a node, or upgrades one
+    /// node or all.
     fn step(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
             return;
@@ -256,26 +252,35 @@ impl Rollout {
             && options.disks.is_durable()
             && self.rng.random_bool(AT_ONCE)
         {
-            let running = members.into_iter().filter(|id| world.node(*id).is_some());
-            let all: Vec<u16> = running
-                .filter(|id| operator.may_restart(world, *id))
-                .collect();
-            // Restarts that upgrade nothing would repeat forever and prevent recovery.
-            if all.iter().any(|id| waiting.contains(id)) && !self.is_proposed {
-                for &id in &all {
-                    world.node_mut(id).kill();
-                }
-                for id in all {
-                    world.host_mut(id).settings_mut().program = NEW;
-                    world.node_mut(id).start();
-                }
-            }
+            self.upgrade_all(world, operator, members, &waiting);
         } else {
             self.upgrade_one(options, world, operator, &waiting);
         }
     }
 
-    /// Runs `upgrade release`, telling the leader not to wait for the nodes in `without`.
+    /// Stops all running members, and only then starts them with the new binary.
+    fn upgrade_all(
+        &self,
+        world: &mut World,
+        operator: &Operator,
+        mut members: Vec<u16>,
+        waiting: &[u16],
+    ) {
+        members.retain(|id| world.node(*id).is_some() && operator.may_restart(world, *id));
+        // Restarts that upgrade nothing would repeat forever and prevent recovery.
+        if self.is_proposed || !members.iter().any(|id| waiting.contains(id)) {
+            return;
+        }
+
+        for &id in &members {
+            world.node_mut(id).kill();
+        }
+        for id in members {
+            world.host_mut(id).settings_mut().program = NEW;
+            world.node_mut(id).start();
+        }
+    }
+
     fn release(&mut self, world: &mut World, without: Vec<NodeId>) {
         if self.terminal.is_busy() {
             return;
@@ -288,7 +293,6 @@ impl Rollout {
             });
     }
 
-    /// Upgrades or removes one of the `waiting` members.
     fn upgrade_one(
         &mut self,
         options: &Options,
@@ -316,10 +320,12 @@ impl Rollout {
         let Some(&id) = candidates.choose(&mut self.rng) else {
             return;
         };
+
         // An outdated node must exit by itself.
         if world.node(id).is_some() && is_outdated(world, id) {
             return;
         }
+
         // A dead member blocks the change until it returns or is removed or excluded.
         let is_removed =
             operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id);
@@ -363,7 +369,6 @@ fn members(node: &Node) -> impl Iterator<Item = u16> {
         .map(|member| member.node().0)
 }
 
-/// Returns whether `node` has committed the cluster's initial settings.
 fn is_initialized(node: &Node) -> bool {
     node.consensus()
         .log()

@@ -15,7 +15,7 @@ use crate::streams::scramble;
 use crate::swarm::options::Options;
 
 /// `limits.reply_max` values around the size of the test service's largest reply. None exceeds the
-/// default, so its largest event is always over the limit.
+/// default, so the service's largest event is always over the limit.
 const REPLY_LIMITS: [u64; 4] = [16_384, 51_999, 52_000, 65_536];
 
 /// `limits.reply_cache_bytes_max` values that fit one large reply, a few, or all.
@@ -60,16 +60,17 @@ pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
 
     // The leader may refuse, for example during a leader transfer.
     result.ok()?;
+
     // The command may crash the leader, and a deposed one won't have seen it.
-    let found = world.node(id)?.consensus().log().settings();
-    if *found != expected {
-        let what = format!("after `{command}` the leader has {found:?} instead of {expected:?}");
+    let actual = world.node(id)?.consensus().log().settings();
+    if *actual != expected {
+        let what = format!("after `{command}` the leader has {actual:?} instead of {expected:?}");
         world.report(Violation::WrongSettings { what });
     }
     Some(())
 }
 
-/// Asks the leader to change `seed`, which appends a settings entry without affecting any limit.
+/// Appends a settings entry that affects no limit, by changing `seed`.
 pub(crate) fn change_seed(world: &mut World) {
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
         return;

@@ -1,11 +1,8 @@
-//! Bundle options. See docs/internals/protocol/bundles.md.
-
 use std::fmt;
 use std::time::Duration;
 
 use super::random::Sampler;
 
-/// Fraction of runs with bundles.
 const SHARE: f64 = 0.7;
 
 /// How clients form bundles. No other option depends on these.

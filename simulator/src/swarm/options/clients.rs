@@ -68,5 +68,4 @@ impl ClientOptions {
     }
 }
 
-/// Policies that no client should use for requests to a group.
 const POLICIES: [Option<Policy>; 2] = [Some(Policy::Fixed), Some(Policy::LoadBalanced)];

@@ -6,7 +6,6 @@ use super::random::Sampler;
 use crate::WorldConfig;
 use crate::world::ClockConfig;
 
-/// Maximum clock reading at process start.
 const CLOCK_START_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Clock faults.

@@ -111,8 +111,8 @@ impl ClusterOptions {
     }
 }
 
-/// Forces a router in front of independent nodes. Such runs are cheap, and no others cover that
-/// code.
+/// Returns whether the run is forced to have a router in front of independent nodes. Such runs are
+/// cheap, and no others cover that code.
 pub(super) fn is_routed(sampler: Sampler) -> bool {
     sampler.chance("routed", 0.05)
 }

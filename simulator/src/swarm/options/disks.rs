@@ -32,21 +32,20 @@ pub struct DiskOptions {
 
 impl DiskOptions {
     pub(super) fn generate(sampler: Sampler, service: &ServiceOptions) -> Self {
+        let segment_sizes = &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10];
+        let small_disk_share = if service.tables.is_some() { 0.6 } else { 0.25 };
+
         Self {
             speed: sampler.chance("durable", 0.4).then(|| DiskConfig {
                 latency: sampler.micros("sync", 1..=1_000),
                 jitter: sampler.micros("sync jitter", 0..=2_000),
             }),
             storage: StorageConfig {
-                segment_bytes: *sampler
-                    .pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
+                segment_bytes: *sampler.pick("segment", segment_sizes),
                 syncs: sampler.chance("syncs", 0.75),
                 overwrites_in_place: sampler.chance("overwrites in place", 0.5),
                 start_crashes: sampler.chance("start crashes", 0.7),
-                is_small: sampler.chance(
-                    "small disks",
-                    if service.tables.is_some() { 0.6 } else { 0.25 },
-                ),
+                is_small: sampler.chance("small disks", small_disk_share),
             },
             file_crashes: sampler.chance("file crashes", 0.6),
             install_crashes: sampler.chance("install crashes", 0.4),
@@ -64,7 +63,7 @@ impl DiskOptions {
         self.speed.is_some()
     }
 
-    /// With small disks, lowers the limits already in `config`.
+    /// Must be called after the limits are set, because small disks lower them.
     pub(super) fn configure(&self, config: &mut WorldConfig) {
         config.disk = self.speed.unwrap_or_default();
         config.storage = self.storage;

@@ -1,5 +1,3 @@
-//! Fault kinds, with their command-line names and pace.
-
 use std::fmt;
 use std::str::FromStr;
 
@@ -149,8 +147,9 @@ fault_kinds! {
     /// The leader is isolated with all clients, whose burst leaves a long divergent tail in its
     /// log.
     ///
-    /// In every other fault, the clients then move to the new leader, whose snapshot may replace
-    /// the tail. With durable nodes and a short log they stay, so the snapshot ends within it.
+    /// In every second such fault, the clients then move to the new leader, whose snapshot may
+    /// replace the tail. With durable nodes and a short log they stay, so that the snapshot ends
+    /// within the tail.
     Tail { name: "tail", every: 4, lasts: 2 },
     /// A machine with durability `os` loses power, and with it acknowledged writes.
     PowerLoss { name: "powerloss", every: 1, lasts: 0 },
@@ -189,10 +188,10 @@ impl FromStr for FaultId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text
+        let number_start = text
             .find(|c: char| c.is_ascii_digit())
             .unwrap_or(text.len());
-        let (name, number) = text.split_at(digits);
+        let (name, number) = text.split_at(number_start);
         let kind = FaultKind::ALL
             .iter()
             .copied()

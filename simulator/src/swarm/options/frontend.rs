@@ -125,7 +125,6 @@ impl FrontendOptions {
     }
 }
 
-/// Router strategies, weighted towards the default.
 const CHOICES: [Choice; 6] = {
     let mut choices = [Choice::Jbsq; 6];
     choices[3] = Choice::ShortestQueue;

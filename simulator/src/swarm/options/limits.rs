@@ -76,7 +76,6 @@ impl LimitOptions {
         }
     }
 
-    /// Returns whether nodes may compact their logs during a run.
     pub(super) fn has_short_log(&self) -> bool {
         self.retained_entries_max < LONG_LOG
     }
@@ -85,7 +84,6 @@ impl LimitOptions {
         self.retained_entries_max = self.retained_entries_max.min(entries_max);
     }
 
-    /// `log_entries_max` overrides `retained_entries_max`.
     pub(super) fn configure(&self, config: &mut WorldConfig, log_entries_max: usize) {
         config.node.timing.order_age_max = self.order_age_max;
 

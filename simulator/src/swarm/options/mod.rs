@@ -1,8 +1,8 @@
 //! Everything about a run that its seed determines.
 //!
 //! Each part of [`Options`] generates its own fields and applies them to the [`WorldConfig`]; rules
-//! that span parts are methods of `Options`. Every field has its own random stream ([`Sampler`]), so
-//! adding an option doesn't change the others.
+//! that span parts are methods of `Options`. Every field has its own random stream ([`Sampler`]),
+//! so adding an option doesn't change the others.
 
 mod aggregator;
 mod bundles;
@@ -72,7 +72,6 @@ use crate::streams::stream;
 /// The smallest group that survives replacing a voter.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
 
-/// Longer schedules are only summarized in the description.
 const LISTED_MAX: usize = 12;
 
 /// The options of a run.
@@ -180,25 +179,28 @@ impl Options {
         }
     }
 
+    /// Gives rolling restarts and upgrades enough time and load, and picks the service's schemas.
     fn prepare_restarts_and_upgrade(&mut self, sampler: Sampler) {
         // A rolling restart waits for each node in turn.
         if self.restarts_nodes() {
             self.schedule.fault_time += Duration::from_millis(150);
         }
+
         // Clients must still be busy when the version changes or the last node restarts.
         if self.upgrades() || self.restarts_nodes() {
             let think_min = self.schedule.fault_time / (2 * self.workload.operations as u32);
             self.workload.think = self.workload.think.max(think_min);
         }
 
-        if sampler.chance("schemas", if self.upgrades() { 0.6 } else { 0.08 }) {
+        let schema_share = if self.upgrades() { 0.6 } else { 0.08 };
+        if sampler.chance("schemas", schema_share) {
             self.service.schemas =
                 Some(*sampler.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
         }
     }
 
-    /// Drops the lasting fault and cancellations if nothing else rules out a panic or damaged
-    /// state. Few runs would qualify by chance.
+    /// Drops the lasting fault and cancellations if they are all that rules out a panic or damaged
+    /// state, because few runs would qualify by chance.
     fn favor_service_faults(&mut self) {
         let mut relaxed = self.clone();
         relaxed.schedule.lasting = None;
@@ -276,8 +278,8 @@ impl Options {
         self.disks.speed = None;
         self.operator.leave_out_changes();
         // Without a log, every copy of a request opens a session
-        // (docs/internals/protocol/sessions.md). A client sends one and a gateway up to two, and
-        // the extras must not evict the one in use.
+        // (docs/internals/protocol/sessions.md). A client sends one copy and a gateway up to two,
+        // and the extra sessions must not evict the one in use.
         self.sessions.count_max = self.sessions.count_max.max(3);
     }
 
@@ -335,8 +337,8 @@ impl Options {
                 self.schedule.fault_time,
             );
         }
-        if let Some(counted) = self.partitions.outage {
-            config.node.timing.leaderless_max = counted;
+        if let Some(leaderless_max) = self.partitions.outage {
+            config.node.timing.leaderless_max = leaderless_max;
         }
         config
     }
@@ -366,6 +368,7 @@ impl Options {
 
         let mut faults = Vec::new();
         let mut rng = stream(self.seed, kind.name(), 0);
+        // Keep the start of the run free for the first `Tail` fault.
         let mut at = if tails && kind != FaultKind::Tail {
             tail_alone
         } else {
@@ -385,6 +388,7 @@ impl Options {
             } else {
                 random_delay(&mut rng, fault_every * pace.lasts)
             };
+            // Some faults only have an effect if they last long enough.
             let lasts = match kind {
                 FaultKind::Isolation => lasts + tick * 20,
                 FaultKind::Tail if number % 2 == 1 => lasts + tick * 70,
@@ -403,84 +407,106 @@ impl Options {
     }
 
     fn faults_max(&self, kind: FaultKind) -> u32 {
-        let up_to = |count: u32, is_wanted: bool| if is_wanted { count } else { 0 };
-        let any = |is_wanted: bool| up_to(FAULTS_MAX, is_wanted);
+        let up_to = |count: u32, is_enabled: bool| if is_enabled { count } else { 0 };
+        let unlimited_if = |is_enabled: bool| up_to(FAULTS_MAX, is_enabled);
         match kind {
-            FaultKind::Split => any(self.partitions.splits),
-            FaultKind::OneWay => any(self.partitions.one_way),
-            FaultKind::Partial => any(self.partitions.partial),
-            FaultKind::Isolation => any(self.partitions.isolations),
-            FaultKind::Straggler => any(self.network.stragglers),
-            FaultKind::Filter => any(self.network.stragglers),
-            FaultKind::Pause => any(self.processes.pauses),
+            FaultKind::Split => unlimited_if(self.partitions.splits),
+            FaultKind::OneWay => unlimited_if(self.partitions.one_way),
+            FaultKind::Partial => unlimited_if(self.partitions.partial),
+            FaultKind::Isolation => unlimited_if(self.partitions.isolations),
+            FaultKind::Straggler => unlimited_if(self.network.stragglers),
+            FaultKind::Filter => unlimited_if(self.network.stragglers),
+            FaultKind::Pause => unlimited_if(self.processes.pauses),
             FaultKind::Kill => self.processes.kills.into(),
-            FaultKind::Break => any(self.processes.breaks),
-            FaultKind::Jump => any(!self.clocks.jump_max.is_zero()),
+            FaultKind::Break => unlimited_if(self.processes.breaks),
+            FaultKind::Jump => unlimited_if(!self.clocks.jump_max.is_zero()),
             FaultKind::Leap => up_to(3, self.has_leaps()),
             FaultKind::LateCommand => {
-                any(self.operator.late_commands && self.cluster.is_replicated())
+                unlimited_if(self.operator.late_commands && self.cluster.is_replicated())
             }
-            FaultKind::Stall => any(!self.clocks.stall_max.is_zero()),
+            FaultKind::Stall => unlimited_if(!self.clocks.stall_max.is_zero()),
             // A router's workers restart even though they have no disks.
-            FaultKind::Crash => {
-                any(self.processes.crashes && (self.disks.is_durable() || self.router().is_some()))
+            FaultKind::Crash => unlimited_if(
+                self.processes.crashes && (self.disks.is_durable() || self.router().is_some()),
+            ),
+            FaultKind::FileCrash => {
+                unlimited_if(self.disks.file_crashes && self.disks.is_durable())
             }
-            FaultKind::FileCrash => any(self.disks.file_crashes && self.disks.is_durable()),
-            FaultKind::InstallCrash => any(self.disks.install_crashes && self.disks.is_durable()),
-            FaultKind::FailedSync => any(self.disks.failures && self.disks.is_durable()),
-            FaultKind::Blackout => any(self.disks.blackouts && self.disks.is_durable()),
-            FaultKind::DiskFull => any(self.disks.failures && self.disks.is_durable()),
-            FaultKind::DiskFailure => any(self.disks.failures && self.disks.is_durable()),
-            FaultKind::SlowDisks => any(self.disks.slowdowns && self.disks.is_durable()),
-            FaultKind::Join => any(self.operator.joins),
-            FaultKind::Leave => any(self.operator.leaves),
-            FaultKind::Replace => any(self.operator.replaces),
-            FaultKind::Transfer => any(self.operator.transfers),
-            FaultKind::Restart => any(self.restarts_nodes()),
-            FaultKind::Backup => any(self.backs_up()),
-            FaultKind::ArchiverDown => any(self.archives()),
+            FaultKind::InstallCrash => {
+                unlimited_if(self.disks.install_crashes && self.disks.is_durable())
+            }
+            FaultKind::FailedSync => unlimited_if(self.disks.failures && self.disks.is_durable()),
+            FaultKind::Blackout => unlimited_if(self.disks.blackouts && self.disks.is_durable()),
+            FaultKind::DiskFull => unlimited_if(self.disks.failures && self.disks.is_durable()),
+            FaultKind::DiskFailure => unlimited_if(self.disks.failures && self.disks.is_durable()),
+            FaultKind::SlowDisks => unlimited_if(self.disks.slowdowns && self.disks.is_durable()),
+            FaultKind::Join => unlimited_if(self.operator.joins),
+            FaultKind::Leave => unlimited_if(self.operator.leaves),
+            FaultKind::Replace => unlimited_if(self.operator.replaces),
+            FaultKind::Transfer => unlimited_if(self.operator.transfers),
+            FaultKind::Restart => unlimited_if(self.restarts_nodes()),
+            FaultKind::Backup => unlimited_if(self.backs_up()),
+            FaultKind::ArchiverDown => unlimited_if(self.archives()),
             // New addresses spread through the log, and only clients with a session ask for them.
-            FaultKind::Move => {
-                any(self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0)
+            FaultKind::Move => unlimited_if(
+                self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0,
+            ),
+            FaultKind::NoMulticast => {
+                unlimited_if(self.network.multicast_failures && !self.network.unicast)
             }
-            FaultKind::NoMulticast => any(self.network.multicast_failures && !self.network.unicast),
-            FaultKind::Nat => {
-                any(self.network.nats && self.clients.with_sessions > 0 && self.router().is_none())
+            FaultKind::Nat => unlimited_if(
+                self.network.nats && self.clients.with_sessions > 0 && self.router().is_none(),
+            ),
+            FaultKind::AggCrash => {
+                unlimited_if(self.aggregator.crashes && self.cluster.aggregators() > 0)
             }
-            FaultKind::AggCrash => any(self.aggregator.crashes && self.cluster.aggregators() > 0),
-            FaultKind::AggPause => any(self.aggregator.pauses && self.cluster.aggregators() > 0),
-            FaultKind::AggCut => any(self.aggregator.cuts && self.cluster.aggregators() > 0),
-            FaultKind::AggTwin => any(self.aggregator.twins && self.cluster.aggregators() > 0),
-            FaultKind::GatewayCrash => any(self.frontend.crashes && self.has_frontend()),
-            FaultKind::GatewayPause => any(self.frontend.pauses && self.has_frontend()),
-            FaultKind::GatewayCut => any(self.frontend.cuts && self.has_frontend()),
-            FaultKind::Forgery => any(self.security.forgeries),
-            FaultKind::Replay => any(self.security.seals && self.security.replays),
-            FaultKind::ProtectorClock => any(self.security.seals && self.security.protector_clocks),
-            FaultKind::KeyReload => any(self.security.seals && self.security.key_reloads),
-            FaultKind::Rollback => any(self.rolls_back()),
-            FaultKind::Setting => any(self.operator.settings),
-            FaultKind::DamagedState => any(self.damages_state()),
-            FaultKind::Laggards => any(self.partitions.laggards),
-            FaultKind::Intrusion => any(self.security.intruder && self.cluster.is_replicated()),
-            FaultKind::Snapshot => any(self.operator.snapshot_commands),
-            FaultKind::SlowService => any(self.service.slowdowns),
-            FaultKind::SlowApplications => any(self.processes.slow_steps),
-            FaultKind::WrongDate => any(self.clocks.wrong_dates),
-            FaultKind::SnapshotStoreFull => any(self.disks.failures),
-            FaultKind::BitRot => any(self.disks.failures && self.disks.is_durable()),
+            FaultKind::AggPause => {
+                unlimited_if(self.aggregator.pauses && self.cluster.aggregators() > 0)
+            }
+            FaultKind::AggCut => {
+                unlimited_if(self.aggregator.cuts && self.cluster.aggregators() > 0)
+            }
+            FaultKind::AggTwin => {
+                unlimited_if(self.aggregator.twins && self.cluster.aggregators() > 0)
+            }
+            FaultKind::GatewayCrash => unlimited_if(self.frontend.crashes && self.has_frontend()),
+            FaultKind::GatewayPause => unlimited_if(self.frontend.pauses && self.has_frontend()),
+            FaultKind::GatewayCut => unlimited_if(self.frontend.cuts && self.has_frontend()),
+            FaultKind::Forgery => unlimited_if(self.security.forgeries),
+            FaultKind::Replay => unlimited_if(self.security.seals && self.security.replays),
+            FaultKind::ProtectorClock => {
+                unlimited_if(self.security.seals && self.security.protector_clocks)
+            }
+            FaultKind::KeyReload => unlimited_if(self.security.seals && self.security.key_reloads),
+            FaultKind::Rollback => unlimited_if(self.rolls_back()),
+            FaultKind::Setting => unlimited_if(self.operator.settings),
+            FaultKind::DamagedState => unlimited_if(self.damages_state()),
+            FaultKind::Laggards => unlimited_if(self.partitions.laggards),
+            FaultKind::Intrusion => {
+                unlimited_if(self.security.intruder && self.cluster.is_replicated())
+            }
+            FaultKind::Snapshot => unlimited_if(self.operator.snapshot_commands),
+            FaultKind::SlowService => unlimited_if(self.service.slowdowns),
+            FaultKind::SlowApplications => unlimited_if(self.processes.slow_steps),
+            FaultKind::WrongDate => unlimited_if(self.clocks.wrong_dates),
+            FaultKind::SnapshotStoreFull => unlimited_if(self.disks.failures),
+            FaultKind::BitRot => unlimited_if(self.disks.failures && self.disks.is_durable()),
             FaultKind::LateReplies => {
-                any(self.clients.few_rids.is_some() && self.router().is_none())
+                unlimited_if(self.clients.few_rids.is_some() && self.router().is_none())
             }
-            FaultKind::SlowStep => any(self.processes.slow_steps && self.cluster.is_replicated()),
+            FaultKind::SlowStep => {
+                unlimited_if(self.processes.slow_steps && self.cluster.is_replicated())
+            }
             FaultKind::Outage => up_to(1, self.outage_min().is_some()),
             FaultKind::Tail => up_to(
                 2,
                 self.partitions.tails && self.cluster.is_replicated() && self.cluster.nodes > 2,
             ),
-            FaultKind::PowerLoss => any(self.loses_power()),
-            FaultKind::VoteRot => any(self.disks.vote_rot && self.disks.is_durable()),
-            FaultKind::Squeeze => any(self.disks.storage.is_small && self.disks.is_durable()),
+            FaultKind::PowerLoss => unlimited_if(self.loses_power()),
+            FaultKind::VoteRot => unlimited_if(self.disks.vote_rot && self.disks.is_durable()),
+            FaultKind::Squeeze => {
+                unlimited_if(self.disks.storage.is_small && self.disks.is_durable())
+            }
         }
     }
 
@@ -546,8 +572,8 @@ impl Options {
 
     /// Returns whether some writes panic the register service and have to be skipped.
     ///
-    /// A skip needs every member to report in and to have a state from before the entry. Writes
-    /// must not be canceled, or one could be ordered after the operator has left.
+    /// A skip needs every member to report to the leader, and to have a state from before the
+    /// entry. Writes must not be canceled, or one could be ordered after the operator has left.
     pub fn panics(&self) -> bool {
         // A diskless node doesn't keep the snapshot that repaired its state.
         let may_lose_states = if self.disks.is_durable() {
@@ -582,8 +608,8 @@ impl Options {
         self.disks.rollbacks && self.disks.is_durable()
     }
 
-    /// Returns whether machines with durability `os` lose power. The other members must be a
-    /// majority in order to replace them.
+    /// Returns whether machines with durability `os` lose power. Replacing one takes a majority of
+    /// other members.
     pub fn loses_power(&self) -> bool {
         self.disks.power_losses
             && self.disks.is_durable()
@@ -596,11 +622,15 @@ impl Options {
     /// The leader resigns within 120 ticks. The remainder is long enough to expire short sessions
     /// if all leaderless time counted as log time.
     pub fn outage_min(&self) -> Option<Duration> {
-        let counted = self.partitions.outage?;
+        let leaderless_max = self.partitions.outage?;
         if !self.cluster.is_replicated() || self.cluster.nodes <= 1 {
             return None;
         }
-        Some(self.cluster.tick * 120 + counted + self.sessions.short_expiry().unwrap_or_default())
+        Some(
+            self.cluster.tick * 120
+                + leaderless_max
+                + self.sessions.short_expiry().unwrap_or_default(),
+        )
     }
 
     /// Returns whether clocks leap during the faults. Never with sessionless clients, because nodes
@@ -659,7 +689,6 @@ impl Options {
         )
     }
 
-    /// Returns the enabled features that the rest of the description doesn't mention.
     fn other_features(&self) -> Vec<&'static str> {
         let features = [
             ("isolations", self.partitions.isolations),

@@ -117,7 +117,6 @@ impl NetworkOptions {
     }
 }
 
-/// Most networks have few kinds of faults, or none.
 fn links(sampler: Sampler) -> NetworkConfig {
     let mut network = NetworkConfig {
         latency: latency(sampler),

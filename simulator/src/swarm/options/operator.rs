@@ -31,15 +31,16 @@ pub struct OperatorOptions {
 
 impl OperatorOptions {
     pub(super) fn generate(sampler: Sampler) -> Self {
-        let members = has_changing_members(sampler);
-        let changes = |what: &str| members && sampler.chance(what, 0.7);
+        let has_changes = has_changing_members(sampler);
+        let enables = |what: &str| has_changes && sampler.chance(what, 0.7);
         Self {
-            joins: changes("joins"),
-            leaves: changes("leaves"),
-            replaces: changes("replaces"),
-            transfers: changes("transfers"),
+            joins: enables("joins"),
+            leaves: enables("leaves"),
+            replaces: enables("replaces"),
+            transfers: enables("transfers"),
             // Membership changes would rule out the lasting fault.
-            restarts: (members || !has_lasting_fault(sampler)) && sampler.chance("restarts", 0.2),
+            restarts: (has_changes || !has_lasting_fault(sampler))
+                && sampler.chance("restarts", 0.2),
             backups: sampler.chance("backups", 0.2),
             archives: sampler.chance("operator archive", 0.15),
             settings: sampler.chance("settings", 0.25),
@@ -48,7 +49,6 @@ impl OperatorOptions {
         }
     }
 
-    /// Disables the commands that need a log.
     pub(super) fn leave_out_changes(&mut self) {
         self.joins = false;
         self.leaves = false;

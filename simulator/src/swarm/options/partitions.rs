@@ -58,7 +58,6 @@ impl PartitionOptions {
         }
     }
 
-    /// Raises the limits that would keep a divergent tail short.
     pub(super) fn allow_long_tails(&self, config: &mut WorldConfig) {
         if !self.tails {
             return;

@@ -13,7 +13,6 @@ use rand::rngs::SmallRng;
 use super::fault_kinds::{FaultId, LastingFault};
 use super::random::Sampler;
 
-/// Limit per fault kind.
 pub(super) const FAULTS_MAX: u32 = 1_000;
 
 /// Duration and pace of the fault phase.
@@ -52,7 +51,6 @@ pub(super) fn has_lasting_fault(sampler: Sampler) -> bool {
     sampler.chance("lasting", 0.4)
 }
 
-/// Repeated for weight.
 const LASTING: [Option<LastingFault>; 7] = [
     Some(LastingFault::Deaf),
     Some(LastingFault::Deaf),
@@ -86,7 +84,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Samples a nonzero duration with the given mean.
 pub(crate) fn random_delay(rng: &mut SmallRng, mean: Duration) -> Duration {
     Duration::from_nanos(1 + rng.random_range(0..=2 * mean.as_nanos() as u64))
 }

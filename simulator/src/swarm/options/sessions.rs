@@ -68,7 +68,6 @@ impl SessionOptions {
         }
     }
 
-    /// Returns the session expiry, if it's short enough to elapse during a run.
     pub(super) fn short_expiry(&self) -> Option<Duration> {
         let expiry = self.own_expiry.unwrap_or(LONG).min(self.expiry);
         (expiry < LONG).then_some(expiry)

@@ -9,7 +9,6 @@ use hovercraft_core::config::SnapshotLimits;
 
 use super::random::Sampler;
 
-/// Fraction of runs with a table.
 const SHARE: f64 = 0.25;
 
 /// When durable nodes checkpoint their tables. No other option depends on these.

@@ -7,18 +7,17 @@ use r2p2::wire::Session;
 use super::random::Sampler;
 use crate::WorldConfig;
 
-/// When the microsecond counter in the *timing* extension wraps.
 const TIMING_WRAPS_AT: Duration = Duration::from_micros(1 << 32);
 /// The last event retransmission round before round labels wrap.
 const LAST_ROUND: u64 = 0x7fff;
 
-/// Each change applies only half of the time, so that one full window doesn't keep the others
-/// empty.
+/// Shrinks windows and moves counters close to wrapping. Each change applies only half of the time,
+/// so that one full window doesn't keep the others empty.
 pub(super) fn shrink(config: &mut WorldConfig, sampler: Sampler, fault_time: Duration) {
     let is_small = |name| sampler.chance(name, 0.5);
     let limits = &mut config.node.limits;
     let indexed = limits.window_entries_max.max(16);
-    for (name, limit, small) in [
+    for (name, limit, small_value) in [
         ("few direct reads", &mut limits.direct_reads_max, 4),
         ("few session updates", &mut limits.session_updates_max, 3),
         ("few deferred pieces", &mut limits.deferred_pieces_max, 2),
@@ -36,7 +35,7 @@ pub(super) fn shrink(config: &mut WorldConfig, sampler: Sampler, fault_time: Dur
         ),
     ] {
         if is_small(name) {
-            *limit = small;
+            *limit = small_value;
         }
     }
 

@@ -8,10 +8,8 @@ use crate::swarm::options::Options;
 use crate::swarm::timing::{HEAL_BOUND, POLL_INTERVAL};
 use crate::swarm::workload::Workload;
 
-/// Timers further out than this aren't awaited.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// The events that the service has sent to an open session.
 struct SentEvents {
     client: usize,
     session: u64,
@@ -62,11 +60,14 @@ pub(super) fn finish(
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
         // An earlier timer or a closing session may cancel the timer, and then no entry reaches its
         // time.
-        let next = world
-            .applier(world.leader().unwrap_or(node))
-            .map(|applier| applier.timers().next());
-        let timer = timer.filter(|at| next.is_none_or(|next| next.is_some_and(|next| next <= *at)));
-        let timer = timer.filter(|at| appliers.all(|applier| applier.sessions().time() < *at));
+        let leader_applier = world.applier(world.leader().unwrap_or(node));
+        let is_scheduled = |at| {
+            leader_applier
+                .is_none_or(|applier| applier.timers().next().is_some_and(|next| next <= at))
+        };
+        let timer = timer.filter(|at| {
+            is_scheduled(*at) && appliers.all(|applier| applier.sessions().time() < *at)
+        });
         let undelivered = sent.iter().find(|events| {
             world.client(events.client).core().session() == Some(events.session)
                 && workload.sessions.undelivered(events.session, events.count) > 0

@@ -20,18 +20,13 @@ use crate::world::{Sent, Traffic};
 const SLACK: f64 = 1.25;
 /// Interval of state hashes, and of announcements to a gateway or router.
 pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
-/// Minimum interval between a node's membership queries or hellos.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
-/// Minimum interval between a client's path probes.
 const PROBED_EVERY: Duration = Duration::from_millis(400);
-/// Keep-alives per session expiry period.
 const KEEP_ALIVES: u32 = 4;
 /// Size of a message without payload: header, envelope and a dozen numbers.
 const SHORT_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
-/// Bytes per member in a membership or acknowledgement list.
 const MEMBER_LEN: usize = 64;
 
-/// Length of one idle measurement.
 const IDLE_TICKS: u32 = 50;
 /// Deadline for traffic to fall to the idle level. A follower may wait 7 s for a snapshot.
 const IDLE_WITHIN: Duration = Duration::from_secs(8);
@@ -42,9 +37,9 @@ pub(super) fn await_idle(world: &mut World, is_impaired: bool) -> checkers::Resu
     loop {
         let meter = Meter::start(world);
         world.run_for(world.config().node.timing.tick * IDLE_TICKS);
-        let found = meter.check(world, "an idle cluster", &[], is_impaired);
-        if found.is_ok() || world.now() >= end || world.observer().violation().is_some() {
-            return found;
+        let result = meter.check(world, "an idle cluster", &[], is_impaired);
+        if result.is_ok() || world.now() >= end || world.observer().violation().is_some() {
+            return result;
         }
     }
 }
@@ -61,7 +56,6 @@ pub struct Meter {
     last: LogIndex,
     messages: u64,
     probes: Vec<u64>,
-    /// Operations passed to [`Self::allow_forward_ids`].
     by_forward_ids: Vec<Lengths>,
 }
 
@@ -93,13 +87,11 @@ impl Meter {
         }
     }
 
-    /// Checks the traffic since the start, during which clients ran `operations`.
+    /// Fails if the traffic since the start, during which clients ran `operations`, exceeds the
+    /// budget.
     ///
     /// `what` describes the cluster in a violation. Set `is_impaired` under a lasting fault, when
     /// any follower may need unicast copies.
-    ///
-    /// # Errors
-    /// Fails if the datagrams or bytes sent exceed the budget.
     pub fn check(
         &self,
         world: &World,
@@ -124,17 +116,15 @@ impl Meter {
         }
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
             // Without followers, an entry's price doesn't cover the request that opens a session.
-            let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
-            work = work + prices.update() * others as f64;
+            let other_entries =
+                last_index(world).saturating_sub(self.last + operations.len() as u64);
+            work = work + prices.update() * other_entries as f64;
         }
         self.compare(world, what, work, &prices)
     }
 
-    /// Checks the traffic since the start, during which one node sent another `count` pieces of
-    /// `len` bytes. The receiver may report each piece as received, stored and applied.
-    ///
-    /// # Errors
-    /// Fails if the datagrams or bytes sent exceed the budget.
+    /// Fails if the traffic since the start exceeds the budget for one node sending another `count`
+    /// pieces of `len` bytes. The receiver may report each piece as received, stored and applied.
     pub fn check_transfer(
         &self,
         world: &World,
@@ -166,7 +156,7 @@ impl Meter {
         let entries = last_index(world).saturating_sub(self.last);
         let messages = messages(world).saturating_sub(self.messages);
 
-        // Most measurements see few of the possible hashes, and the unused budget must not hide
+        // Budget only for the state hashes actually sent, so that an unused allowance can't hide
         // other traffic.
         let (_, hashes) = self
             .kinds(world)
@@ -260,7 +250,6 @@ struct Prices {
     timing: Timing,
     /// Maximum packet size in bytes, before sealing.
     packet_max: usize,
-    /// Sealing overhead per packet in bytes, or 0.
     seal_len: usize,
     /// Includes dead members.
     members: f64,
@@ -276,11 +265,8 @@ struct Prices {
     frontends: f64,
     /// Replies per request: 2 if a direct copy may execute before the gateway's copy arrives.
     answers: f64,
-    /// Clients with sessions.
     clients: f64,
-    /// Clients that are probing their paths.
     probing: f64,
-    /// Session expiry, if clients send keep-alives.
     own_expiry: Option<Duration>,
 }
 
@@ -288,8 +274,8 @@ impl Prices {
     fn of(world: &World, is_impaired: bool, probing: usize) -> Self {
         let config = world.config();
         let running = world.running();
-        let count = |is_counted: bool| f64::from(u8::from(is_counted));
-        let lives = |member| {
+        let one_if = |is_counted: bool| f64::from(u8::from(is_counted));
+        let is_running = |member| {
             running
                 .iter()
                 .any(|id| world.host(*id).member() == Some(member))
@@ -298,10 +284,10 @@ impl Prices {
             .nodes()
             .members()
             .map(|members| members.members.keys().copied());
-        let (all, living) = members.map_or((running.len(), 0), |all| {
-            (all.len(), all.filter(|member| lives(*member)).count())
+        let (member_count, living) = members.map_or((running.len(), 0), |ids| {
+            (ids.len(), ids.filter(|member| is_running(*member)).count())
         });
-        let members = all as f64;
+        let members = member_count as f64;
         let living = living as f64;
         let running = running.len() as f64;
 
@@ -312,17 +298,20 @@ impl Prices {
         } else {
             members - living
         };
-        let frontends = count(config.gateway.is_some() || config.router.is_some());
+        let frontends = one_if(config.gateway.is_some() || config.router.is_some());
 
         // A client that is remote or has lost requests sends copies until every node has answered
         // its probe. Idle clients don't probe, so this outlasts the faults.
-        let has_doubt = probing > 0
+        let doubts_multicast = probing > 0
             || world
                 .clients()
                 .iter()
                 .any(|client| !client.core().unreached().is_empty());
-        let has_copies =
-            config.unicast || config.client.remote || has_doubt || is_impaired || living < members;
+        let has_copies = config.unicast
+            || config.client.remote
+            || doubts_multicast
+            || is_impaired
+            || living < members;
         let receivers = if config.router.is_some() {
             0.0
         } else {
@@ -330,7 +319,7 @@ impl Prices {
         };
 
         let per_multicast = if config.unicast {
-            members - 1.0 + count(config.aggregators > 0)
+            members - 1.0 + one_if(config.aggregators > 0)
         } else {
             1.0
         };
@@ -341,18 +330,17 @@ impl Prices {
             seal_len: if config.seals { SEAL_LEN } else { 0 },
             members,
             running,
-            strays: running - living + 2.0 * count(is_impaired),
+            strays: running - living + 2.0 * one_if(is_impaired),
             to_group: copies + per_multicast,
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
-            answers: 1.0 + count(has_copies && config.gateway.is_some()),
+            answers: 1.0 + one_if(has_copies && config.gateway.is_some()),
             clients: config.clients.saturating_sub(config.plain_clients) as f64,
             probing: probing as f64,
             own_expiry: config.client.session_expiry,
         }
     }
 
-    /// One message with `len` bytes of entries and bodies.
     fn message(&self, len: usize) -> Cost {
         let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
         Cost {
@@ -361,7 +349,6 @@ impl Prices {
         }
     }
 
-    /// One message that lists all members.
     fn list(&self) -> Cost {
         self.message(MEMBER_LEN * self.members as usize)
     }
@@ -413,13 +400,13 @@ impl Prices {
             return 0.0;
         }
 
-        // A node hashes after the first entry of each log time period and after the last one before
-        // a pause, which may predate the measurement, and sends each hash immediately
+        // A node sends a hash after the first entry of each log time period, and after the last
+        // entry before a pause, which may predate the measurement
         // (docs/internals/protocol/divergence.md#replicas-that-differ).
-        let new = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
+        let new_hashes = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
         // A follower sends an empty hash to report that it has stored more.
-        let stored = firings(time, self.timing.election_min());
-        self.running * (new * (self.members - 1.0) + stored * self.to_group)
+        let stored_reports = firings(time, self.timing.election_min());
+        self.running * (new_hashes * (self.members - 1.0) + stored_reports * self.to_group)
     }
 
     /// One log entry: its Append, commit notice, and stored and applied acknowledgements.
@@ -449,7 +436,6 @@ impl Prices {
         self.message(0) + search * others + self.operation(lengths)
     }
 
-    /// One event, including its SACK.
     fn event(&self) -> Cost {
         self.message(self.packet_max - SHORT_LEN) + self.update()
     }

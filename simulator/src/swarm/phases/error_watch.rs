@@ -76,12 +76,10 @@ impl Subscriber for ErrorWatch {
     fn exit(&self, _: &Id) {}
 }
 
-/// Formats an event on one line.
 struct Text(String);
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a `String` can't fail.
         _ = match field.name() {
             "message" => write!(self.0, ": {value:?}"),
             name => write!(self.0, " {name}={value:?}"),

@@ -36,7 +36,6 @@ use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
-/// All delayed datagrams arrive within this time after the last fault.
 const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
 
 /// Extra phases that follow each clean run, on clusters of their own.
@@ -64,12 +63,11 @@ pub trait FurtherPhases: Sync {
     ) -> Option<Recording>;
 }
 
-/// Operations per client after the faults.
 const OPERATIONS_AFTER: usize = 3;
 
-/// Operations per client after an upgrade.
 const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
+/// Simulates one run of the service in `plan` and judges it. A panic becomes a verdict.
 pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
@@ -93,15 +91,15 @@ pub(crate) fn run_plan(
         };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = world.insert(observed_world(options, config, plan, &logs));
-        let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
-        judge_run(options, world, workload, plan, &watch, waits_for)
+        let unrecovered = watch.over(|| run_phases(options, world, workload, &watch));
+        judge_run(options, world, workload, plan, &watch, unrecovered)
     });
 
     // A bug in the service explains any other failure, even a panic.
-    let found = panics::catch(|| judge::found_in_logs(plan, &logs))
+    let service_bug = panics::catch(|| judge::found_in_logs(plan, &logs))
         .ok()
         .flatten();
-    let verdict = match found {
+    let verdict = match service_bug {
         Some(violation) => Verdict::Safety(violation),
         None => verdict.unwrap_or_else(Verdict::Panic),
     };
@@ -157,7 +155,6 @@ fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     (options, Arc::new(plan))
 }
 
-/// Creates a world whose replicas record their calls in `logs`.
 fn observed_world(
     options: &Options,
     mut config: WorldConfig,
@@ -176,12 +173,12 @@ fn observed_world(
     }
 
     // Half of the version upgrades also move to a new HovercRaft release.
-    let is_raised = plan
+    let raises_version = plan
         .old
         .as_ref()
         .is_some_and(|old| old.version() < plan.new.version());
     let has_next_format =
-        is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
+        raises_version && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
 
     let program = |age: Age| {
         let build = plan.build(age);
@@ -203,7 +200,7 @@ fn observed_world(
     World::with_builds(config, plan.ages().iter().copied().map(program).collect())
 }
 
-/// Returns a description of whatever failed to recover.
+/// Runs the fault, recovery and final phases. Returns a description of whatever failed to recover.
 fn run_phases(
     options: &Options,
     world: &mut World,
@@ -299,13 +296,14 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    // A deaf leader needs a ForwardIds message per request. A gateway may admit just one at a time,
-    // too few for the leader to notice that it's deaf, while the rejected clients back off.
+    // With a deaf leader, each request needs a ForwardIds message. A gateway may admit only one
+    // request at a time, too few for the leader to notice that it's deaf, and meanwhile the
+    // rejected clients back off.
     let is_slow =
         options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let end = world.now() + bound;
-    let helps_from = world.now() + damage::HELP_AFTER;
+    let restore_data_at = world.now() + damage::HELP_AFTER;
     // A router may still list a dead worker whose goodbye is in flight.
     let earliest_end = if options.router().is_some() {
         world.now() + STRAGGLERS_ARRIVED
@@ -313,30 +311,30 @@ fn recover(
         world.now()
     };
 
-    let mut waits_for = None;
-    let mut steady = StableLeader::default();
+    let mut unrecovered = None;
+    let mut stable_leader = StableLeader::default();
     while is_clean(world, workload, watch) {
         injector.act(options, world);
         workload.act(options, world);
-        if world.now() >= helps_from {
+        if world.now() >= restore_data_at {
             damage::return_lost_data(world, injector.affected());
         }
         let are_clients_served =
             workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
         disk_space::apply_remedy(world, injector.affected(), are_clients_served);
 
-        if let Some(what) = steady.overdue_request(world, options.cluster.tick) {
+        if let Some(what) = stable_leader.overdue_request(world, options.cluster.tick) {
             return Some(what);
         }
-        waits_for = unfinished(options, world, workload, injector);
-        if (waits_for.is_none() && world.now() >= earliest_end) || world.now() >= end {
+        unrecovered = unfinished(options, world, workload, injector);
+        if (unrecovered.is_none() && world.now() >= earliest_end) || world.now() >= end {
             break;
         }
         let next = end.min(workload.next()).min(world.now() + POLL_INTERVAL);
         advance(world, next);
     }
 
-    waits_for.map(|what| {
+    unrecovered.map(|what| {
         format!(
             "{bound:?} after the last fault, {what}{}",
             reasons_not_ready(world)
@@ -369,13 +367,14 @@ fn advance(world: &mut World, at: Instant) {
     while world.step(at) && !world.clients().has_completions() {}
 }
 
+/// Returns the verdict of a finished run. Safety violations take precedence over liveness failures.
 fn judge_run(
     options: &Options,
     world: &World,
     workload: &Workload,
     plan: &Arc<Plan>,
     watch: &ErrorWatch,
-    waits_for: Option<String>,
+    unrecovered: Option<String>,
 ) -> Verdict {
     if let Some(violation) = world.observer().violation() {
         return Verdict::Safety(violation.clone());
@@ -416,7 +415,7 @@ fn judge_run(
         ));
     }
 
-    if let Some(what) = waits_for {
+    if let Some(what) = unrecovered {
         return Verdict::Liveness(what);
     }
     verdict

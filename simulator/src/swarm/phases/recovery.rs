@@ -1,5 +1,3 @@
-//! What it means for a cluster to have recovered from the faults.
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,7 +10,6 @@ use crate::swarm::options::Options;
 use crate::swarm::workload::Workload;
 use crate::{Party, World};
 
-/// How long a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// Replaces `WAIT_MAX` if longer. A leader that lost its quorum orders nothing, and takes up to 120
@@ -29,8 +26,8 @@ pub(super) struct StableLeader {
 impl StableLeader {
     /// Describes a request that has waited too long at a stable leader.
     ///
-    /// Unless it's waiting for a majority or a replier, a leader must order all pending requests,
-    /// even those from before its election. Client retransmissions would hide a failure to do so.
+    /// A leader must order all pending requests, even those from before its election, unless it's
+    /// waiting for a majority or a replier. Client retransmissions would hide a failure to do so.
     pub(super) fn overdue_request(&mut self, world: &World, tick: Duration) -> Option<String> {
         let leader = world.leader()?;
         let node = world.node(leader)?;
@@ -54,7 +51,6 @@ impl StableLeader {
     }
 }
 
-/// Describes the first thing that hasn't recovered yet.
 pub(super) fn unfinished(
     options: &Options,
     world: &World,
@@ -155,15 +151,16 @@ fn unfinished_frontend(world: &World) -> Option<String> {
     Some(format!("the gateway still holds {credits} credits"))
 }
 
+/// Returns whether the removed `node` has any way to find out that it's no longer in `members`.
 fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> bool {
     // The node has to be able to reach the group at one of the addresses that it knows.
-    let known = &node.membership().members;
+    let known_members = &node.membership().members;
     let addresses: BTreeSet<_> = members
         .members
         .values()
         .map(|member| member.addresses.peers)
         .collect();
-    if !known
+    if !known_members
         .values()
         .any(|member| addresses.contains(&member.addresses.peers))
     {
@@ -173,7 +170,7 @@ fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> boo
     // Without a cluster id, it only believes members that it knows
     // (docs/internals/protocol/clusters.md#cluster-id).
     node.cluster().is_complete()
-        || known.iter().any(|(id, old)| {
+        || known_members.iter().any(|(id, old)| {
             let is_unmoved = members
                 .get(*id)
                 .is_some_and(|new| new.addresses == old.addresses);
@@ -181,6 +178,8 @@ fn can_learn_of_removal(world: &World, node: &Node, members: &Membership) -> boo
         })
 }
 
+/// Describes what member `id` still has to do to recover: apply the log, repair its disk or take a
+/// snapshot.
 fn unfinished_member(options: &Options, world: &World, leader: &Node, id: u16) -> Option<String> {
     let node = world.node(id)?;
     let log = node.consensus().log();
@@ -209,7 +208,8 @@ fn unfinished_member(options: &Options, world: &World, leader: &Node, id: u16) -
         ));
     }
 
-    // Without such a snapshot, a restart would need a binary that supports the previous version.
+    // Without a snapshot since the version change, a restart would need a binary that supports the
+    // previous version.
     let changed_at = log.settings().version_since;
     let mut saved = node
         .snapshots()

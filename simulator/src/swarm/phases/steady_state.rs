@@ -32,16 +32,14 @@ const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 /// Deadline for an operation. Generous, because a read may first go to a node that's gone.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Deadline for an operation during which the leader dies.
 const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Deadline for the first operation after nodes have moved, and for a snapshot.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
-/// How many clients submit an operation just before the leader dies.
 const AT_DEATH: usize = 3;
 
-/// `affected` are the nodes with a lasting fault.
+/// Runs the steady-state check. `affected` are the nodes with a lasting fault.
 pub(super) fn run(
     options: &Options,
     world: &mut World,
@@ -96,31 +94,24 @@ pub(super) fn relearn_addresses(
 
 struct SteadyStateCheck<'a> {
     options: &'a Options,
-    /// Generates the requests, and keeps the replies for the end of the run.
     workload: &'a mut Workload,
     /// Whether there is no lasting fault.
     is_healthy: bool,
-    /// Set while retransmissions are being dropped.
     losing: Option<RetransmissionLoss>,
-    /// [`refused_feedback`] at the start of the check.
     refused_before: u64,
 }
 
 struct RetransmissionLoss {
-    /// Id of the network's loss rule.
     rule: u64,
-    /// [`setbacks`] when the rule was installed.
     setbacks: Vec<u64>,
 }
 
-/// The state at the start of a traffic measurement.
 struct TrafficBaseline {
     meter: Meter,
     operations: usize,
     setbacks: Vec<u64>,
 }
 
-/// Counts the FEEDBACK packets that the frontend has rejected, for example as stale.
 fn refused_feedback(world: &World) -> u64 {
     world.tally().counted("feedback_refused")
 }
@@ -161,8 +152,8 @@ impl<'a> SteadyStateCheck<'a> {
             world.run_until(gateway.credit_deadline, is_free);
         }
 
-        // A node that lagged keeps old requests until they expire, and as the next leader would
-        // order them ahead of ours.
+        // A node that lagged keeps old requests until they expire. If it became leader, it would
+        // order them ahead of the check's requests.
         let end = world.now() + self.options.limits.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
@@ -185,16 +176,18 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
+    /// Has each client write and read once, checks elections, traffic, time and leaks, then kills
+    /// the leader.
     fn run(&mut self, world: &mut World) -> Result {
         self.quiesce(world)?;
 
-        let before = elections(world);
+        let elections_before = elections(world);
         let baseline = TrafficBaseline {
             meter: Meter::start(world),
             operations: self.workload.operations.len(),
             setbacks: setbacks(world, self.is_healthy),
         };
-        // Our reads will release any that are still waiting for a read index.
+        // The check's reads also release earlier direct reads that still wait for a read index.
         let has_earlier_work = holds_direct_reads(world);
 
         // In `raft` mode a sessionless client can't find the leader, because it never retries.
@@ -210,7 +203,7 @@ impl<'a> SteadyStateCheck<'a> {
 
         let new_elections: u64 = elections(world)
             .iter()
-            .zip(before)
+            .zip(elections_before)
             .map(|(now, before)| now.saturating_sub(before))
             .sum();
         if new_elections > 0 && self.is_healthy {
@@ -290,23 +283,24 @@ impl<'a> SteadyStateCheck<'a> {
         }
     }
 
-    /// Checks the wall-clock time that a write observes.
+    /// Checks that the wall-clock time that a write observes is close to the median of the voters'
+    /// clocks.
     fn check_date(&mut self, world: &mut World) -> Result {
         self.workload.check_sessions(self.options, world);
-        let earlier = self.workload.sessions.last_context();
-        let before = self.workload.operations.len();
+        let previous_context = self.workload.sessions.last_context();
+        let first_operation = self.workload.operations.len();
         self.call(world, world.clients().count() - 1, Class::Write)?;
         self.workload.check_sessions(self.options, world);
 
         // The service never sees a write from a client with another interface, or one answered by
         // its idempotency key while over quota.
-        let is_executed = self.workload.operations[before..]
+        let is_executed = self.workload.operations[first_operation..]
             .last()
             .is_some_and(|write| !write.is_refused());
         let Some(context) = self.workload.sessions.last_context() else {
             return Ok(());
         };
-        if !is_executed || Some(context) == earlier {
+        if !is_executed || Some(context) == previous_context {
             return Ok(());
         }
         let Some(members) = world.nodes().members() else {
@@ -332,7 +326,9 @@ impl<'a> SteadyStateCheck<'a> {
 
         // Ignores that the agreed time stalls after being set back.
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
-        let waited = world.now().since(self.workload.operations[before].call);
+        let waited = world
+            .now()
+            .since(self.workload.operations[first_operation].call);
         let behind_median = clocks[(clocks.len() - 1) / 2].since(agreed + waited);
         let ahead_of_median = agreed.since(clocks[clocks.len() / 2]);
         let error = behind_median.max(ahead_of_median);
@@ -344,6 +340,7 @@ impl<'a> SteadyStateCheck<'a> {
         Ok(())
     }
 
+    /// Runs one operation with retransmissions dropped, and fails unless it's answered in time.
     fn call(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
         // Retry, because the session may have expired.
@@ -398,21 +395,23 @@ impl<'a> SteadyStateCheck<'a> {
 
         // ForwardIds takes longer than the shortest sessions last. A deaf leader needs it for every
         // request, and any leader for a direct read that is really a write.
-        let is_by_forward_ids = !self.is_healthy
+        let needs_forward_ids = !self.is_healthy
             || self
                 .workload
                 .operations
                 .last()
                 .is_some_and(|last| self.needs_forward_ids(last));
-        // So does the timeout of a direct read, and a client tries each dead member once.
+        // A direct read's timeout also outlasts them, and a client tries each dead member once.
         let is_retransmitted =
             self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
-        if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < IDLE_TIME * 2 {
+        if (needs_forward_ids || is_retransmitted) && self.options.sessions.expiry < IDLE_TIME * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} keeps expiring"))
     }
 
+    /// Waits up to `limit` for the client's operation to complete. After a setback, allows
+    /// retransmissions and waits again.
     fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.clients().has_completions_of(client));
 
@@ -438,7 +437,6 @@ impl<'a> SteadyStateCheck<'a> {
         Some(outcome)
     }
 
-    /// Whether the membership isn't joint and has a running quorum without the leader.
     fn can_lose_leader(&self, world: &World) -> bool {
         let Some(leader) = world.leader() else {
             return false;
@@ -447,22 +445,21 @@ impl<'a> SteadyStateCheck<'a> {
             return false;
         };
 
-        let lives = |id: MemberId| {
+        let survives = |id: MemberId| {
             let node = id.node().0;
             node != leader && world.host(node).member() == Some(id) && world.node(node).is_some()
         };
-        members.is_quorum(lives) && !members.is_joint()
+        members.is_quorum(survives) && !members.is_joint()
     }
 
-    /// Kills the leader with operations in flight.
     fn lose_leader(&mut self, world: &mut World) -> Result {
         let Some(leader) = world.leader() else {
             return Err("there is no leader any more".to_owned());
         };
 
-        // Requests need retransmissions in `raft` mode, where they die with the leader; if they may
-        // expire during an election; or if the log is too short to tell which replies the dead
-        // leader owed.
+        // Requests only survive without retransmissions if followers receive them too (not in
+        // `raft` mode), they can't expire during an election, and the log is long enough to tell
+        // which replies the dead leader owed.
         let requests_survive = self.options.cluster.mode.is_spread()
             && self.options.limits.order_age_max >= Duration::from_secs(1)
             && self.options.log_entries_max() > 2 * AT_DEATH;
@@ -523,10 +520,11 @@ fn name(class: Class) -> &'static str {
 fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.network_mut().lose_when(move |flight| {
-        if !matches!(
+        let is_relevant = matches!(
             (flight.what, flight.from),
             ("request", Party::Client(_)) | ("drop", Party::Gateway)
-        ) {
+        );
+        if !is_relevant {
             return false;
         }
 
@@ -534,7 +532,8 @@ fn lose_retransmissions(world: &mut World) -> u64 {
             Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         let Ok(header) = header else { return false };
 
-        // No node has a request that the gateway rejected. A checker verifies that it had to.
+        // The gateway rejected the request, so no node has it and the next copy counts as the
+        // first.
         if flight.from == Party::Gateway {
             seen.remove(&(flight.to, header.rid));
             return false;
@@ -545,16 +544,18 @@ fn lose_retransmissions(world: &mut World) -> u64 {
             .extensions
             .session
             .is_some_and(|session| session.client != 0 && session.seq == 0);
-        // An unanswered direct read becomes an ordered one, with its own first copy.
-        let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
-        let copy = (flight.to, is_direct, header.first, header.order);
         if header.extensions.admin || is_update {
             return false;
         }
-        !seen
+
+        // An unanswered direct read becomes an ordered one, with its own first copy.
+        let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
+        let copy = (flight.to, is_direct, header.first, header.order);
+        let is_first_copy = seen
             .entry((flight.from, header.rid))
             .or_default()
-            .insert(copy)
+            .insert(copy);
+        !is_first_copy
     })
 }
 
@@ -587,11 +588,12 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
                 .packets_refused_copies,
         )
     };
-    let clients = 0..world
-        .config()
-        .seal_window_max
-        .map_or(0, |_| world.clients().count());
-    let overtaken = clients.map(|client| copies(client).unwrap_or(0));
+    let clients = if world.config().seal_window_max.is_some() {
+        world.clients().count()
+    } else {
+        0
+    };
+    let overtaken = (0..clients).map(|client| copies(client).unwrap_or(0));
 
     (1..=world.hosts())
         .map(|id| world.node(id).map_or(0, count))
@@ -600,7 +602,6 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
         .collect()
 }
 
-/// Returns whether a client might send a direct read to a dead member.
 fn lists_dead_node(world: &World, client: usize) -> bool {
     let is_listed = |id| {
         world
@@ -634,7 +635,6 @@ fn queue_len(node: &Node, what: &str) -> usize {
         .len
 }
 
-/// Waits until every running member has all committed entries.
 fn await_followers(world: &mut World) -> Result {
     // A follower that had to fetch a body may have fallen behind a short log.
     let is_compacted = |id| {
@@ -643,13 +643,13 @@ fn await_followers(world: &mut World) -> Result {
             .is_some_and(|node| node.consensus().log().first() > 1)
     };
 
-    let within = if world.leader().is_some_and(is_compacted) {
+    let timeout = if world.leader().is_some_and(is_compacted) {
         FOUND_WITHIN
     } else {
         ANSWERED_WITHIN
     };
     let behind = |world: &World| lagging(world, |leader| leader.consensus().commit());
-    world.run_until(within, |world| behind(world).is_none());
+    world.run_until(timeout, |world| behind(world).is_none());
     match behind(world) {
         Some(id) => Err(format!("without any fault, n{id} does not catch up")),
         None => Ok(()),
@@ -665,9 +665,8 @@ fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 
-/// Checks that no node has work queued, and the gateway has nothing in flight.
 fn no_leaks(world: &World) -> Result {
-    const EMPTY: [&str; 4] = [
+    const QUEUES: [&str; 4] = [
         "messages that wait for the disk",
         "entries with the applier",
         "replies owed",
@@ -676,14 +675,13 @@ fn no_leaks(world: &World) -> Result {
 
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
-        if let Some((what, len)) = EMPTY
-            .map(|what| (what, queue_len(node, what)))
-            .iter()
-            .find(|(_, len)| *len > 0)
-        {
-            return Err(format!(
-                "n{id} still has {len} {what} although nothing is left to do"
-            ));
+        for what in QUEUES {
+            let len = queue_len(node, what);
+            if len > 0 {
+                return Err(format!(
+                    "n{id} still has {len} {what} although nothing is left to do"
+                ));
+            }
         }
     }
 

@@ -30,14 +30,11 @@ pub struct Explorer {
     first: u64,
     /// Number and seed of the runs that may start.
     ready: VecDeque<(u64, u64)>,
-    /// The first run without a seed.
     planned: u64,
-    /// The first run whose report hasn't been evaluated.
     counted: u64,
     /// Runs that finished out of order, by number.
     ended: BTreeMap<u64, Finished>,
     reached: BTreeMap<Situation, Reached>,
-    /// Variations so far, per kept seed.
     varied: BTreeMap<u64, u64>,
 }
 
@@ -51,7 +48,7 @@ struct Finished {
 struct Reached {
     /// Runs that reached the situation, plus variations planned for it.
     runs: u64,
-    /// The one that is cheapest to vary.
+    /// The cheapest seed to vary that reaches the situation.
     kept: Kept,
 }
 
@@ -63,7 +60,7 @@ struct Kept {
 }
 
 impl Kept {
-    /// The cost of one more variation.
+    /// Returns the cost of one more variation, which grows with each one so far.
     fn price(self, varied: &BTreeMap<u64, u64>) -> u64 {
         (self.datagrams + 1_000) * (2 + varied.get(&self.seed).unwrap_or(&0))
     }
@@ -121,6 +118,8 @@ impl Explorer {
         }
     }
 
+    /// Picks seeds until the limit on runs in flight is reached. Every second run is a variation,
+    /// if possible.
     fn plan(&mut self) {
         let ahead = (AHEAD_MIN + (self.counted - self.first) / 4).min(AHEAD_MAX);
         while self.planned < self.counted + ahead {
@@ -136,21 +135,21 @@ impl Explorer {
         }
     }
 
-    /// Returns a new variation of a seed that reached a rare situation.
+    /// Returns a new variation of a seed that reached a rare situation, one that at most a tenth of
+    /// all runs reach.
     fn vary(&mut self, number: u64) -> Option<u64> {
-        let known = self.counted - self.first;
-        let rare = self
-            .reached
-            .iter()
-            .filter(|(_, reached)| reached.runs * 10 <= known);
-        let weight =
-            |reached: &Reached| (1 << 50) / reached.runs / reached.kept.price(&self.varied);
-        let rare: Vec<(_, u64)> = rare
-            .map(|(situation, reached)| (*situation, weight(reached)))
-            .collect();
-        let (situation, _) = rare
-            .choose_weighted(&mut stream(self.swarm, "situation", number), |rare| rare.1)
-            .ok()?;
+        let evaluated_runs = self.counted - self.first;
+        let mut rare = Vec::new();
+        for (situation, reached) in &self.reached {
+            if reached.runs * 10 <= evaluated_runs {
+                // The large numerator keeps the integer weights precise.
+                let weight: u64 = (1 << 50) / reached.runs / reached.kept.price(&self.varied);
+                rare.push((*situation, weight));
+            }
+        }
+
+        let mut rng = stream(self.swarm, "situation", number);
+        let (situation, _) = rare.choose_weighted(&mut rng, |(_, weight)| *weight).ok()?;
 
         let reached = self.reached.get_mut(situation)?;
         reached.runs += 1;

@@ -37,7 +37,6 @@ impl Hunt {
 
 /// Runs `seed` with `mutation` active.
 pub fn run_mutated(simulation: &Simulation, seed: u64, mutation: Mutation) -> Report {
-    /// Restores the thread's previous mutation, even after a panic.
     struct Active(Option<Mutation>);
     impl Drop for Active {
         fn drop(&mut self) {
@@ -72,9 +71,9 @@ pub fn hunt(
     }
 
     let mut explorer = Explorer::new(swarm, 0);
-    let before = hunt.runs;
+    let runs_before = hunt.runs;
     while hunt.found.is_none()
-        && keep_going(hunt.runs - before)
+        && keep_going(hunt.runs - runs_before)
         && let Some((number, seed)) = explorer.begin()
     {
         explorer.end(number, &hunt.try_seed(simulation, seed));
@@ -87,10 +86,10 @@ pub fn kind(verdict: &Verdict) -> String {
     let text = match verdict {
         Verdict::Safety(violation) => format!("{violation:?}"),
         Verdict::Panic(message) => {
-            let place = message
+            let location = message
                 .rsplit_once(" (")
-                .map_or("", |(_, place)| place.trim_end_matches(')'));
-            let path: Vec<&str> = place.rsplitn(3, '/').take(2).collect();
+                .map_or("", |(_, location)| location.trim_end_matches(')'));
+            let path: Vec<&str> = location.rsplitn(3, '/').take(2).collect();
             return format!(
                 "Panic {}",
                 path.into_iter().rev().collect::<Vec<_>>().join("/")

@@ -67,7 +67,6 @@ pub fn shrink(
     }
 }
 
-/// Attempts to reproduce a flaky failure.
 const ATTEMPTS: u32 = 8;
 
 /// Like [`shrink`], but runs the cases with `simulation`.
@@ -80,20 +79,20 @@ pub fn shrink_simulation(
     report: &Report,
     keep_going: impl FnMut(Progress) -> bool,
 ) -> Shrunk {
-    let is_random = || {
-        let is_known = matches!(
+    let is_flaky = || {
+        let is_reported_as_flaky = matches!(
             report.verdict,
             Verdict::Safety(Violation::NotDeterministic { .. })
         );
-        !simulation.is_deterministic() && (is_known || simulation.run(case) != *report)
+        !simulation.is_deterministic() && (is_reported_as_flaky || simulation.run(case) != *report)
     };
-    let attempts = if is_random() { ATTEMPTS } else { 1 };
-    let fails = |again: &Report| again.verdict.kind() == report.verdict.kind();
+    let attempts = if is_flaky() { ATTEMPTS } else { 1 };
+    let fails_again = |again: &Report| again.verdict.kind() == report.verdict.kind();
     shrink(
         simulation,
         case,
         report,
-        |case| run_until(attempts, || simulation.run(case), fails),
+        |case| run_until(attempts, || simulation.run(case), fails_again),
         keep_going,
     )
 }
@@ -126,9 +125,7 @@ fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T
 
 struct Shrinker<'a, R, G> {
     simulation: &'a Simulation,
-    /// The verdict to preserve.
     kind: VerdictKind,
-    /// The smallest failing case so far.
     case: Case,
     report: Report,
     progress: Progress,
@@ -187,39 +184,40 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         let failed = self.report.time;
         // Add a microsecond, so that a fault at that very moment still happens.
         let micros = |at: Duration| at.as_micros() as u64 + 1;
-        let last = options.faults().last().map_or(0, |fault| micros(fault.at));
-        for value in [last, micros(failed)] {
+        let last_fault_micros = options.faults().last().map_or(0, |fault| micros(fault.at));
+        for value in [last_fault_micros, micros(failed)] {
             if value >= QUANTITIES[quantity].min && value < QUANTITIES[quantity].of(&options) {
                 self.try_case(self.with(quantity, value));
             }
         }
     }
 
-    /// Removes temporary faults by delta debugging.
+    /// Tries to remove one chunk of faults at a time, and doubles the number of chunks whenever
+    /// none can go.
     fn fewer_faults(&mut self) {
         let options = self.case.options();
         let mut faults: Vec<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
-        let mut parts = 1;
+        let mut chunks = 1;
 
-        while !faults.is_empty() && parts <= faults.len() && !self.is_stopped {
-            let len = faults.len().div_ceil(parts);
-            let found = (0..faults.len()).step_by(len).find_map(|from| {
-                let mut rest = faults.clone();
-                rest.drain(from..(from + len).min(faults.len()));
-                let only: BTreeSet<FaultId> = rest.iter().copied().collect();
+        while !faults.is_empty() && chunks <= faults.len() && !self.is_stopped {
+            let chunk_len = faults.len().div_ceil(chunks);
+            let reduced = (0..faults.len()).step_by(chunk_len).find_map(|from| {
+                let mut remaining = faults.clone();
+                remaining.drain(from..(from + chunk_len).min(faults.len()));
+                let only: BTreeSet<FaultId> = remaining.iter().copied().collect();
                 let case = Case {
                     seed: self.case.seed,
                     overrides: self.case.overrides.only(only),
                 };
-                self.try_case(case).then_some(rest)
+                self.try_case(case).then_some(remaining)
             });
-            match found {
-                Some(rest) => {
-                    faults = rest;
-                    parts = parts.saturating_sub(1).max(1);
+            match reduced {
+                Some(remaining) => {
+                    faults = remaining;
+                    chunks = chunks.saturating_sub(1).max(1);
                 }
-                None if parts == faults.len() => return,
-                None => parts = (parts * 2).min(faults.len()),
+                None if chunks == faults.len() => return,
+                None => chunks = (chunks * 2).min(faults.len()),
             }
         }
     }

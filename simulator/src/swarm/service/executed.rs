@@ -28,7 +28,6 @@ pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
     pub(crate) tokens: PartitionTokens,
-    /// The active version, which determines the layout of `service`.
     pub(crate) version: u32,
 }
 
@@ -48,7 +47,6 @@ impl Replica {
         self.program.unwrap_or(Age::New)
     }
 
-    /// Returns whether both replicas must write the same snapshot after the same log.
     pub(super) fn writes_like(self, other: Self) -> bool {
         self.program == other.program || self.shares_layout
     }
@@ -73,22 +71,18 @@ impl fmt::Display for Replica {
     }
 }
 
-/// A bug in the service under test.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Finding {
-    /// Two replicas got different results for the same call.
     Results {
         call: Call,
         by: [Replica; 2],
         found: [CallOutput; 2],
     },
-    /// Two replicas have different states after the same log.
     States {
         at: Place,
         by: [Replica; 2],
         found: [State; 2],
     },
-    /// An invariant was violated by a call.
     Invariant {
         call: Call,
         done: CallOutput,
@@ -125,7 +119,6 @@ pub(crate) enum Finding {
         by: [Replica; 2],
         found: [Bytes; 2],
     },
-    /// Two replicas executed the same call under different versions.
     Versions {
         call: Call,
         by: [Replica; 2],
@@ -141,7 +134,6 @@ pub(crate) enum Finding {
 }
 
 impl Finding {
-    /// The call that exposed the bug, if a single one did.
     pub(super) fn call(&self) -> Option<&Call> {
         match self {
             Self::Results { call, .. }
@@ -167,12 +159,10 @@ impl Finding {
 /// A call's entry index and ordinal within that entry. Timer and session callbacks come first.
 pub(crate) type Place = (LogIndex, u32);
 
-/// A call and its result.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) call: Call,
     pub(crate) done: CallOutput,
-    /// The first replica to execute the call.
     pub(super) by: Replica,
 }
 
@@ -183,14 +173,12 @@ pub struct Executed {
     pub(crate) calls: BTreeMap<Place, Record>,
     /// Keyed by the last index that each read could see.
     pub(crate) reads: BTreeMap<LogIndex, Vec<Record>>,
-    /// States after some of the calls.
     pub(crate) states: BTreeMap<Place, State>,
     /// Index and log time of the entries that panicked on purpose. They get skipped, along with
     /// their timers and session callbacks.
     pub(crate) skipped: BTreeMap<LogIndex, Instant>,
     /// The first state seen right after the version change, and its replica.
     migrated: Option<(Bytes, Replica)>,
-    /// The context of the first migration.
     pub(crate) upgrade: Option<QueryContext>,
     pub(crate) has_set_timer: bool,
     /// Requests that any replica refused, or that have to be skipped.
@@ -201,7 +189,6 @@ pub struct Executed {
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
     /// Remaining snapshot budget in bytes. Each call adds [`COMPARED_BYTES_PER_CALL`].
     credit: usize,
-    /// Size of the last snapshot in `states`.
     state_len: usize,
     pub(crate) finding: Option<Finding>,
 }
@@ -211,7 +198,6 @@ pub(super) struct Progress {
     pub(super) replica: Replica,
     /// `None` before the first call, and after restoring a snapshot.
     last: Option<Place>,
-    /// Set once this replica's calls show that its log differs from the others'.
     has_other_log: bool,
 }
 
@@ -241,7 +227,8 @@ impl Executed {
             })
     }
 
-    /// Records a call. Returns whether this replica is the first to execute it.
+    /// Records a call, or compares its result and state with those of the first replica to execute
+    /// it. Returns whether this replica is the first.
     pub(super) fn called(
         &mut self,
         progress: &mut Progress,
@@ -250,7 +237,7 @@ impl Executed {
         state: impl FnOnce() -> Result<State, String>,
     ) -> bool {
         let index = call.context.index();
-        let me = progress.replica;
+        let replica = progress.replica;
 
         // This replica doesn't know about the skip yet, and is about to panic.
         if self.skipped.contains_key(&index) {
@@ -258,7 +245,7 @@ impl Executed {
         }
 
         self.track_request(call, done);
-        let at = match progress.last {
+        let position = match progress.last {
             Some((last, number)) if last == index => (index, number + 1),
             _ => (index, 0),
         };
@@ -266,13 +253,13 @@ impl Executed {
         let next = progress
             .last
             .and_then(|last| self.calls.range((last.0, last.1 + 1)..).next());
-        progress.has_other_log |= next.is_some_and(|(next, _)| *next != at);
-        progress.last = Some(at);
+        progress.has_other_log |= next.is_some_and(|(next, _)| *next != position);
+        progress.last = Some(position);
 
-        let Some(known) = self.calls.get(&at) else {
+        let Some(first) = self.calls.get(&position) else {
             // A replica that is further ahead made no call here.
             let last = self.calls.last_key_value();
-            progress.has_other_log |= last.is_some_and(|(last, _)| *last > at);
+            progress.has_other_log |= last.is_some_and(|(last, _)| *last > position);
             if progress.has_other_log {
                 return false;
             }
@@ -280,20 +267,20 @@ impl Executed {
             let record = Record {
                 call: call.clone(),
                 done: done.clone(),
-                by: me,
+                by: replica,
             };
-            self.calls.insert(at, record);
-            self.keep_state(at, me, state);
+            self.calls.insert(position, record);
+            self.keep_state(position, replica, state);
             return true;
         };
 
-        let by = [known.by, me];
-        let versions = [known.call.context.version(), call.context.version()];
+        let by = [first.by, replica];
+        let versions = [first.call.context.version(), call.context.version()];
         let in_known_version = Call {
             context: call.context.with_version(versions[0]),
             ..call.clone()
         };
-        progress.has_other_log |= known.call != in_known_version;
+        progress.has_other_log |= first.call != in_known_version;
         if progress.has_other_log || self.finding.is_some() {
             return false;
         }
@@ -304,24 +291,28 @@ impl Executed {
                 by,
                 found: versions,
             });
-        } else if known.done != *done {
-            let found = [known.done.clone(), done.clone()];
+        } else if first.done != *done {
+            let found = [first.done.clone(), done.clone()];
             self.finding = Some(Finding::Results {
                 call: call.clone(),
                 by,
                 found,
             });
-        } else if me.writes_like(known.by)
-            && let Some(expected) = self.states.get(&at)
+        } else if replica.writes_like(first.by)
+            && let Some(expected) = self.states.get(&position)
         {
             self.finding = match state() {
                 Ok(found) if found == *expected => None,
                 Ok(found) => Some(Finding::States {
-                    at,
+                    at: position,
                     by,
                     found: [expected.clone(), found],
                 }),
-                Err(error) => Some(Finding::Unwritable { at, by: me, error }),
+                Err(error) => Some(Finding::Unwritable {
+                    at: position,
+                    by: replica,
+                    error,
+                }),
             };
         }
         false
@@ -340,7 +331,6 @@ impl Executed {
         self.states.retain(|(at, _), _| *at != index);
     }
 
-    /// Records the result of a replica's migration.
     pub(super) fn upgraded(
         &mut self,
         progress: &Progress,
@@ -366,7 +356,6 @@ impl Executed {
         }
     }
 
-    /// Compares a freshly migrated state with that of the first replica to migrate.
     pub(super) fn compare_migrated(&self, by: Replica, state: &Bytes) -> Option<Finding> {
         let (known, first) = self.migrated.as_ref().filter(|(known, _)| known != state)?;
         Some(Finding::Migrated {
@@ -399,7 +388,6 @@ impl Executed {
         }
     }
 
-    /// Records a write that was answered through its idempotency key, without a call.
     pub(super) fn repeated(&mut self, request: &[u8], answer: CallResult) {
         let request = Bytes::copy_from_slice(request);
         if matches!(answer, CallResult::Refused(_)) {
@@ -409,8 +397,8 @@ impl Executed {
         }
     }
 
-    /// Returns whether a replica gave `answer` through the idempotency key. A reply must match one
-    /// that executing `request` produced.
+    /// Returns whether a replica gave `answer` through the idempotency key, without executing
+    /// `request` again. Unless it's an error, the answer must match one that an execution produced.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
         let was_produced = |index| {
             self.answers(index, request)
@@ -439,6 +427,7 @@ impl Executed {
         }
     }
 
+    /// Saves the state after a call for later comparison, if the snapshot budget allows.
     fn keep_state(
         &mut self,
         at: Place,
@@ -493,7 +482,6 @@ impl Executed {
     }
 }
 
-/// The logs of a run: one shared by the group or, without replication, one per process.
 #[derive(Clone, Debug)]
 pub(crate) struct Logs {
     all: Arc<Mutex<Vec<Log>>>,
@@ -510,7 +498,6 @@ impl Logs {
         }
     }
 
-    /// Returns the log for a new replica.
     pub(super) fn join(&self) -> Log {
         let mut all = lock(&self.all);
         if !self.is_shared || all.is_empty() {

@@ -1,5 +1,3 @@
-//! Tracks which request variants and callbacks the runs have executed.
-
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -53,9 +51,8 @@ impl Exercised {
                     Action::SessionClosed(..) => SESSION_CLOSED,
                     Action::Write(request) | Action::Read(request) => {
                         let is_executed = !matches!(done.answer, CallResult::Refused(_));
-                        if let Some(has_run) =
-                            variant_of(request).and_then(|variant| has_run.get_mut(variant))
-                        {
+                        let flag = variant_of(request).and_then(|variant| has_run.get_mut(variant));
+                        if let Some(has_run) = flag {
                             *has_run |= is_executed && call.context.version() >= first_version;
                         }
                         continue;

@@ -21,7 +21,6 @@ const COPIES: usize = 32;
 
 const CALLS_MAX: usize = 50;
 
-/// Explains a finding, with a short reproduction where possible.
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let mut violation = describe(plan, log, finding);
     if let Violation::InvariantBroken { what }
@@ -276,8 +275,8 @@ fn describe_not_undone(plan: &Plan, log: &Executed, call: &Call, done: &CallOutp
     Violation::InvariantBroken { what }
 }
 
-/// Appends the probable cause to `what`. `copies_differ` says whether copies of the same binary
-/// disagree too; if not, `upgrade_cause` is consulted first.
+/// Appends the probable cause to `what`. The upgrade is only a suspect if copies of the same binary
+/// agree, that is, unless `copies_differ`.
 fn with_cause(
     what: String,
     by: [Replica; 2],
@@ -318,12 +317,12 @@ fn cause_in_upgrade(
 ) -> Option<String> {
     let old = plan.first_version();
     let new = plan.new.version();
-    let are_mixed = by[0].age() != by[1].age();
+    let are_binaries_mixed = by[0].age() != by[1].age();
     if !plan.is_before_change(call.context.version()) {
         return None;
     }
     if old == new {
-        if !are_mixed {
+        if !are_binaries_mixed {
             return None;
         }
         return Some(format!(
@@ -332,18 +331,19 @@ fn cause_in_upgrade(
         ));
     }
 
-    let before = plan.build(Age::Old);
+    let old_build = plan.build(Age::Old);
     let is_unreadable = |done: &&CallOutput| {
         let has_unreadable_reply = match &done.answer {
-            CallResult::Reply(reply) => (before.texts.reply_value)(reply).is_none(),
+            CallResult::Reply(reply) => (old_build.texts.reply_value)(reply).is_none(),
             _ => false,
         };
         let mut events = done.messages.iter();
-        has_unreadable_reply || events.any(|(_, event)| (before.texts.event_value)(event).is_none())
+        has_unreadable_reply
+            || events.any(|(_, event)| (old_build.texts.event_value)(event).is_none())
     };
 
     let when = format!("only when `Context::version` is at least {new}");
-    if before.is_typed() && results.iter().any(is_unreadable) {
+    if old_build.is_typed() && results.iter().any(is_unreadable) {
         Some(format!(
             "Version {old} cannot decode this result. Use new variants of replies and events \
              {when}."
@@ -356,7 +356,7 @@ fn cause_in_upgrade(
              a new field. That field differs between nodes until the version changes. Read it \
              {when}."
         ))
-    } else if are_mixed {
+    } else if are_binaries_mixed {
         Some(format!(
             "Until version {new} is active, the new binary must behave exactly like the old one. \
                  Use the new behavior, and read new fields, {when}."
@@ -378,7 +378,6 @@ fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) 
     })
 }
 
-/// Returns a fresh copy of the service that has executed everything before `call`.
 fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
     let mut copy = ServiceCopy::new(plan, age);
     let earlier = log
@@ -399,39 +398,41 @@ fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> Ser
 fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));
-    plan.ages()
-        .iter()
-        .filter(|age| by.iter().any(|replica| replica.age() == **age))
-        .find_map(|&age| {
-            let copy = |_| match start {
-                Some((_, state)) => ServiceCopy::restored(plan, age, state),
-                None => Ok(ServiceCopy::new(plan, age)),
+    for &age in plan.ages() {
+        if !by.iter().any(|replica| replica.age() == age) {
+            continue;
+        }
+        let new_copy = |_| match start {
+            Some((_, state)) => ServiceCopy::restored(plan, age, state),
+            None => Ok(ServiceCopy::new(plan, age)),
+        };
+        let Ok(mut copies) = (0..COPIES).map(new_copy).collect::<Result<Vec<_>, _>>() else {
+            continue;
+        };
+
+        for (position, Record { call, .. }) in log.calls.range(first..=end) {
+            let execute = |copy: &mut ServiceCopy<'_>| {
+                copy.advance(call, log).ok()?;
+                Some((copy.call(call), copy.state()))
             };
-            let mut copies: Vec<_> = (0..COPIES).map(copy).collect::<Result<_, _>>().ok()?;
-            log.calls
-                .range(first..=end)
-                .find_map(|(at, Record { call, .. })| {
-                    // Collect first, because every copy must execute the call.
-                    let execute = |copy: &mut ServiceCopy<'_>| {
-                        copy.advance(call, log)
-                            .ok()
-                            .map(|()| (copy.call(call), copy.state()))
-                    };
-                    let results: Vec<_> = copies.iter_mut().map(execute).collect();
-                    results
-                        .iter()
-                        .any(|result| *result != results[0])
-                        .then_some(*at)
-                })
-        })
+            // Collect first, because every copy must execute the call.
+            let results: Vec<_> = copies.iter_mut().map(execute).collect();
+            if results.iter().any(|result| *result != results[0]) {
+                return Some(*position);
+            }
+        }
+    }
+    None
 }
 
+/// Finds the first difference between two encoded values, by structure if they decode, and
+/// otherwise by byte.
 fn difference(
-    value: fn(&[u8]) -> Option<Value>,
+    decode: fn(&[u8]) -> Option<Value>,
     known: &Bytes,
     found: &Bytes,
 ) -> Option<Difference> {
-    let decoded = value(known).zip(value(found));
+    let decoded = decode(known).zip(decode(found));
     let is_order = match decoded.map(|(known, found)| known.difference(&found)) {
         // Decoding reorders a hash map's items, so the orders may match by chance.
         Some(None) if known != found => true,
@@ -439,21 +440,21 @@ fn difference(
         None => false,
     };
 
-    let at = known
+    let offset = known
         .iter()
         .zip(found.iter())
         .take_while(|(one, other)| one == other)
         .count();
-    let rest = |bytes: &Bytes| {
-        bytes[at..]
+    let hex_excerpt = |bytes: &Bytes| {
+        bytes[offset..]
             .iter()
             .take(8)
             .map(|byte| format!("{byte:02x}"))
             .collect()
     };
     Some(Difference {
-        path: format!("byte {at}"),
-        found: [rest(known), rest(found)],
+        path: format!("byte {offset}"),
+        found: [hex_excerpt(known), hex_excerpt(found)],
         is_order,
     })
 }
@@ -481,7 +482,6 @@ fn difference_text(difference: Option<&Difference>) -> String {
     format!("\n  first difference{place}{order}:\n    {one}\n    {other}")
 }
 
-/// Formats the last calls of a log, one per line, ending at the bug if there is one.
 pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
     let end = log
         .finding

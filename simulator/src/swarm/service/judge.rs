@@ -34,7 +34,6 @@ use crate::swarm::operators::quota::QuotaOperator;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 
-/// Explains the first service bug recorded in any log.
 pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
     logs.all().iter().find_map(|log| {
         let log = lock(log);
@@ -58,7 +57,8 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Checks a finished run. A service bug is stored as the log's `finding`, and still yields `Clean`.
+/// Checks a finished run. For a service bug, stores it as the log's `finding` and returns `Clean`,
+/// leaving the report to [`found_in_logs`].
 pub(crate) fn judge(
     options: &Options,
     plan: &Arc<Plan>,
@@ -71,9 +71,9 @@ pub(crate) fn judge(
         return Verdict::Clean;
     }
 
-    // Unreplicated workers execute duplicated requests, and every node executes copies of
-    // sessionless reads. Fragments of two large replies can then get mixed, unless the client has a
-    // key and so gets a digest.
+    // A client can mix up the fragments of two large replies to the same request, unless it has a
+    // key and so gets a digest. Duplicate replies come from unreplicated workers, and from copies
+    // of sessionless reads, which every node executes.
     let executes_copies =
         options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
     let is_long = |operation: &Operation| match &operation.end {
@@ -134,7 +134,6 @@ pub(crate) fn judge(
     undecided
 }
 
-/// Reports a reply that no execution of the request produced.
 fn wrong_reply(
     plan: &Plan,
     logs: &[MutexGuard<'_, Executed>],
@@ -155,18 +154,18 @@ fn wrong_reply(
             )
     };
     // A write answered by `query` is a lost write.
-    let is_right = |(call, answer): (&Call, &CallResult)| {
+    let is_matching_call = |(call, answer): (&Call, &CallResult)| {
         is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
     };
-    let is_known = |log: &Executed| match operation.index {
-        Some(index) => log.answers(index, &operation.request).any(is_right),
+    let was_produced_in = |log: &Executed| match operation.index {
+        Some(index) => log.answers(index, &operation.request).any(is_matching_call),
         None => log
             .indices(&operation.request)
-            .any(|index| log.answers(index, &operation.request).any(is_right)),
+            .any(|index| log.answers(index, &operation.request).any(is_matching_call)),
     };
     if logs
         .iter()
-        .any(|log| is_known(log) || log.has_repeated(&operation.request, &received))
+        .any(|log| was_produced_in(log) || log.has_repeated(&operation.request, &received))
     {
         return None;
     }
@@ -194,13 +193,13 @@ fn wrong_refusal(
 ) -> Option<String> {
     let changes_interface = plan.changes_interface();
     let new = plan.new.version();
-    let may_be_foreign = |operation: &Operation| {
+    let may_meet_other_interface = |operation: &Operation| {
         // A client's operations all wait for the same session to open, and share its refusal.
-        let mut early = operations
+        let mut before_upgrade = operations
             .iter()
             .filter(|other| other.client == operation.client && other.version < new);
         operation.age == Age::Old
-            || early.any(|other| {
+            || before_upgrade.any(|other| {
                 other
                     .end
                     .as_ref()
@@ -213,11 +212,11 @@ fn wrong_refusal(
         let request = &operation.request;
         if let Some((_, Outcome::NotExecuted(NotExecuted::Refused(reason)))) = &operation.end {
             // Quota refusals are covered by `checkers::quota`.
-            let is_right = reason.starts_with(OVER_QUOTA)
+            let is_justified = reason.starts_with(OVER_QUOTA)
                 || (reason.starts_with(REASON_EVICTED) && QuotaOperator::start(options).is_some())
                 || logs.iter().any(|log| log.has_refused(request))
-                || (changes_interface && may_be_foreign(operation));
-            if is_right {
+                || (changes_interface && may_meet_other_interface(operation));
+            if is_justified {
                 return None;
             }
             let request = text(plan, operation);
@@ -249,7 +248,7 @@ fn wrong_refusal(
 fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
     // After an interface change, the same bytes are a different request in each version.
     let changes_interface = plan.changes_interface();
-    let meaning = |version: u32| {
+    let interface_version = |version: u32| {
         if changes_interface {
             version
         } else {
@@ -259,7 +258,7 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
 
     let mut submitted: BTreeMap<(&Bytes, u32), Option<usize>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
-        let version = meaning(plan.build(operation.age).version());
+        let version = interface_version(plan.build(operation.age).version());
         let count = submitted
             .entry((&operation.request, version))
             .or_insert(Some(0));
@@ -275,7 +274,7 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
 
     for ((index, _), Record { call, done, .. }) in &log.calls {
         if let Action::Write(request) = &call.action
-            && !submitted.contains_key(&(request, meaning(call.context.version())))
+            && !submitted.contains_key(&(request, interface_version(call.context.version())))
             && !matches!(done.answer, CallResult::Refused(_))
         {
             let request = plan.build_of(call.context.version()).request_text(request);
@@ -289,14 +288,15 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
         let Some(submitted) = submitted else { continue };
         // A late copy of an earlier version's read has no effect either.
         let differs = |call: &Call| {
-            meaning(call.context.version()) != version || matches!(call.action, Action::Read(_))
+            interface_version(call.context.version()) != version
+                || matches!(call.action, Action::Read(_))
         };
-        let is_other =
+        let is_other_request =
             |index| changes_interface && log.answers(index, request).all(|(call, _)| differs(call));
 
         let indices: Vec<_> = log
             .indices(request)
-            .filter(|index| !is_other(*index))
+            .filter(|index| !is_other_request(*index))
             .collect();
         if indices.len() > submitted {
             let request = plan.build_of(version).request_text(request);
@@ -312,11 +312,11 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
 /// Reports two operations whose log order contradicts their real-time order.
 fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
-    let place = |operation: &Operation| Some((operation.index?, operation.is_read));
+    let log_position = |operation: &Operation| Some((operation.index?, operation.is_read));
     let is_answered = |operation: &&Operation| matches!(operation.end, Some((_, Outcome::Ok(_))));
-    let mut ended: Vec<_> = operations.iter().filter(is_answered).collect();
-    ended.sort_by_key(|operation| operation.end.as_ref().map(|(at, _)| *at));
-    let mut ended = ended.into_iter().peekable();
+    let mut by_end_time: Vec<_> = operations.iter().filter(is_answered).collect();
+    by_end_time.sort_by_key(|operation| operation.end.as_ref().map(|(at, _)| *at));
+    let mut by_end_time = by_end_time.into_iter().peekable();
     let mut latest: Option<&Operation> = None;
 
     // `operations` is in submission order.
@@ -327,14 +327,15 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
                 .as_ref()
                 .is_some_and(|(at, _)| *at < operation.call)
         };
-        while let Some(other) = ended.next_if(has_ended) {
-            if latest.is_none_or(|latest| place(other) > place(latest)) {
+        while let Some(other) = by_end_time.next_if(has_ended) {
+            if latest.is_none_or(|latest| log_position(other) > log_position(latest)) {
                 latest = Some(other);
             }
         }
 
-        let before = latest
-            .filter(|latest| place(latest) > place(operation) && operation.index.is_some())?;
+        let before = latest.filter(|latest| {
+            log_position(latest) > log_position(operation) && operation.index.is_some()
+        })?;
         let text = |operation: &Operation| {
             let request = text(plan, operation);
             format!(
@@ -356,19 +357,19 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
 /// Identical unanswered writes get their request's unclaimed indices in submission order. A read
 /// only has the index in its reply, because identical reads execute at many indices.
 pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<LogIndex>> {
-    let mut left: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
+    let mut unclaimed: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
-        let left = left
+        let unclaimed = unclaimed
             .entry(&operation.request)
             .or_insert_with(|| log.indices(&operation.request).collect());
-        left.retain(|index| Some(*index) != operation.index);
+        unclaimed.retain(|index| Some(*index) != operation.index);
     }
 
-    let place = |operation: &Operation| {
+    let execution_index = |operation: &Operation| {
         if operation.index.is_some() || operation.is_read || operation.is_refused() {
             return operation.index;
         }
-        left.get_mut(&operation.request)?.pop_front()
+        unclaimed.get_mut(&operation.request)?.pop_front()
     };
-    operations.iter().map(place).collect()
+    operations.iter().map(execution_index).collect()
 }

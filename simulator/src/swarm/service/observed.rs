@@ -27,21 +27,18 @@ use crate::probe::{Action, Call, CallOutput, CallResult, Probe, RecordedCall};
 /// Message of a panic that a request triggers on purpose, which doesn't count as a service bug.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
 
-/// One replica of a service under test.
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
     plan: Arc<Plan>,
     /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
-    /// Calls that the checkers haven't consumed yet.
     made: RefCell<Vec<RecordedCall>>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
 
 impl Observed {
-    /// Gives the world and its checkers access to this type.
     pub(crate) const PROBE: Probe = Probe {
         take_calls: |applier| Self::of(applier).map(Self::take_calls),
         is_damaged: Self::is_damaged,
@@ -81,7 +78,6 @@ impl Observed {
             .set(damages && self.machine.state_hash().is_some());
     }
 
-    /// Executes and records a call that may change the state.
     fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
         let Some(log) = &self.log else {
             action.execute(&mut *self.machine, context, reply);
@@ -93,13 +89,13 @@ impl Observed {
             context: **context,
             reply_max: reply.remaining(),
         };
-        let earlier = context.effects().messages.len();
+        let earlier_events = context.effects().messages.len();
         let answer = reporting_panics(log, &call, || {
             call.action.execute(&mut *self.machine, context, reply)
         });
         let done = CallOutput {
             answer,
-            messages: context.effects().messages[earlier..].to_vec(),
+            messages: context.effects().messages[earlier_events..].to_vec(),
         };
 
         let state = || state_of(&*self.machine, context.effects(), context.version());
@@ -122,9 +118,9 @@ impl Observed {
         });
     }
 
-    /// A `Service` may only refuse requests that the active version can't decode, or that reuse an
-    /// idempotency key. A refused write must still be ordered as a write, so that the refusal is
-    /// cached.
+    /// Reports a wrong refusal. A `Service` may only refuse requests that the active version can't
+    /// decode, or that reuse an idempotency key. A refused write must still be ordered as a write,
+    /// so that the refusal is cached.
     fn check_refusal(&self, log: &Log, call: &Call, done: &CallOutput) {
         let active = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
@@ -363,7 +359,7 @@ pub(super) fn state_of(
     })
 }
 
-/// Like `restore` and `migrate`, turns a panic of the service into an error.
+/// Takes a snapshot. Like `restore` and `migrate`, this turns a panic of the service into an error.
 pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
     let mut state = Vec::new();
     panics::catch(|| machine.view().write(&mut state))?.map_err(|error| error.to_string())?;

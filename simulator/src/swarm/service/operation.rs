@@ -5,16 +5,13 @@ use r2p2::client::Outcome;
 
 use super::age::Age;
 
-/// An operation as seen by its client.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) client: usize,
     pub(crate) has_session: bool,
-    /// Which binary the client was built from.
     pub(crate) age: Age,
     /// The highest version active on any replica at submission.
     pub(crate) version: u32,
-    /// Whether the service considers the request a read.
     pub(crate) is_read: bool,
     pub(crate) request: Bytes,
     pub(crate) call: Instant,

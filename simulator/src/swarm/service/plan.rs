@@ -1,5 +1,3 @@
-//! A type-erased description of the service under test.
-
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
@@ -17,7 +15,6 @@ use crate::swarm::options::{Options, Schemas};
 use crate::swarm::verdict::Verdict;
 use crate::world::SERVICE_NAME;
 
-/// A service under test, with its clients and checks.
 #[derive(Clone)]
 pub(crate) struct Plan {
     pub(crate) new: Build,
@@ -26,9 +23,7 @@ pub(crate) struct Plan {
     /// Builds the steady-state check's requests. If `None`, they are generated as usual.
     pub(crate) probe: Option<fn(Class) -> Bytes>,
     pub(crate) models: Vec<Model>,
-    /// Whether a seed is known to always produce the same run.
     pub(crate) is_deterministic: bool,
-    /// Whether to pad some requests beyond the size limit.
     pub(crate) has_oversized: bool,
     /// Whether sessionless clients may send writes, which can take effect more than once.
     pub(crate) has_sessionless_writes: bool,
@@ -39,7 +34,6 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Returns a plan with random requests and no custom checks.
     pub(crate) fn of<S: Subject<K>, K>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let texts = Texts {
             request: S::request_text,
@@ -90,7 +84,6 @@ impl Plan {
         }
     }
 
-    /// Returns the run's binaries, starting with the initial one.
     pub(crate) fn ages(&self) -> &'static [Age] {
         if self.old.is_some() {
             &[Age::Old, Age::New]
@@ -106,7 +99,6 @@ impl Plan {
         }
     }
 
-    /// Returns the binary that defines `version`.
     pub(crate) fn build_of(&self, version: u32) -> &Build {
         self.build(if version < self.new.version() {
             Age::Old
@@ -148,21 +140,19 @@ impl Plan {
             .is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 
-    /// Returns the formatters for `version`.
     pub(crate) fn texts(&self, version: u32) -> Texts {
-        let own = self.build_of(version).texts;
+        let texts = self.build_of(version).texts;
         // Only the new binary can name the new variants.
         if self.changes_interface() {
-            own
+            texts
         } else {
             Texts {
-                state: own.state,
+                state: texts.state,
                 ..self.new.texts
             }
         }
     }
 
-    /// Creates the request generator for client `number`.
     pub(crate) fn generator(&self, age: Age, options: &Options, number: usize) -> Generator {
         let build = self.build(age);
         // Random bytes are hardly ever valid requests for an untyped state machine.
@@ -189,7 +179,6 @@ fn random_request<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
     S::encode(request)
 }
 
-/// One binary of a service, with its clients and invariants.
 #[derive(Clone)]
 pub(crate) struct Build {
     new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
@@ -197,7 +186,6 @@ pub(crate) struct Build {
     traced: Arc<OnceLock<Traced>>,
     /// Checks whether a request decodes. `None` for a `StateMachine`, which decodes its own.
     decodes: Option<fn(&Bytes) -> bool>,
-    /// The fallback if there is no `clients`.
     random_request: fn(&mut SmallRng) -> Bytes,
     pub(crate) clients: Option<NewGenerator>,
     pub(crate) invariants: Vec<Invariant>,
@@ -236,17 +224,14 @@ impl Build {
         self.versions().version()
     }
 
-    /// Returns the function that tells reads from writes, given the active version.
     pub(crate) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.traced().classifier
     }
 
-    /// Returns whether this is a [`Service`](hovercraft_core::Service).
     pub(crate) fn is_typed(&self) -> bool {
         self.decodes.is_some()
     }
 
-    /// Returns whether this is a `Service` that can decode `request`.
     pub(crate) fn knows(&self, request: &Bytes) -> bool {
         self.decodes.is_some_and(|decodes| decodes(request))
     }
@@ -255,7 +240,6 @@ impl Build {
         shorten(&(self.texts.request)(request))
     }
 
-    /// Generates requests until one has the given `class`, up to `ATTEMPTS_MAX` times.
     pub(crate) fn generate_of_class(
         &self,
         class: Class,
@@ -268,16 +252,13 @@ impl Build {
             .find(|request| self.class_of(request) == class)
     }
 
-    /// Classifies `request` under this binary's own version.
     pub(crate) fn class_of(&self, request: &[u8]) -> Class {
         self.classifier()(self.version(), request)
     }
 }
 
-/// Creates the request generator for a client number.
 type NewGenerator = Arc<dyn Fn(&Options, usize) -> Generator + Send + Sync>;
 
-/// Generates one client's requests.
 pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -> Bytes>;
 
 /// Checks a history against a model, given the operations, their execution indices and a search
@@ -293,7 +274,6 @@ pub(crate) struct Invariant {
 
 type Condition = dyn Fn(&dyn Machine) -> bool + Send + Sync;
 
-/// Formatters for a service's encoded requests, replies, events and state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Texts {
     pub(crate) request: fn(&[u8]) -> String,

@@ -19,18 +19,14 @@ use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallOutput};
 
-/// Probability of going through a snapshot and restore at each recorded state.
 const RESTORES: f64 = 0.1;
 
-/// An instance of the service outside the cluster.
 pub(super) struct ServiceCopy<'a> {
     plan: &'a Plan,
     me: Replica,
     machine: Box<dyn Machine>,
     effects: Effects,
-    /// The active version.
     version: u32,
-    /// Index of the last call.
     index: LogIndex,
 }
 
@@ -74,7 +70,6 @@ impl<'a> ServiceCopy<'a> {
             .map(|(_, id)| id)
     }
 
-    /// Returns whether this copy violates an invariant whose name starts `text`.
     pub(super) fn breaks(&self, text: &str) -> bool {
         let mut named = self
             .plan
@@ -85,7 +80,6 @@ impl<'a> ServiceCopy<'a> {
         named.any(|invariant| panics::catch(|| (invariant.holds)(&*self.machine)) != Ok(true))
     }
 
-    /// Executes a call of the active version.
     pub(super) fn call(&mut self, call: &Call) -> CallOutput {
         let mut reply = Reply::new(call.reply_max);
         // Timers fire through the log's calls.
@@ -101,7 +95,6 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    /// Replaces this copy with one of binary `age`, restored from a snapshot.
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable {
             at,
@@ -170,7 +163,6 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    /// Re-executes a recorded call and compares the results.
     fn repeat(&mut self, record: &Record, log: &Executed) -> Result<(), Box<Finding>> {
         let Record {
             call,
@@ -214,6 +206,8 @@ pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Op
     result.err().map(|finding| *finding)
 }
 
+/// Replays `log` starting with binary `age`. With `restores`, the copy is sometimes restored from a
+/// snapshot.
 fn replay_from(
     plan: &Plan,
     age: Age,
@@ -225,16 +219,16 @@ fn replay_from(
     // A read sees the write at its own index.
     let mut read_until = |end: LogIndex, copy: &mut ServiceCopy<'_>| -> Result<(), Box<Finding>> {
         while let Some((_, calls)) = reads.next_if(|(index, _)| **index < end) {
-            for known in calls {
-                copy.repeat(known, log)?;
+            for record in calls {
+                copy.repeat(record, log)?;
             }
         }
         Ok(())
     };
 
-    for (&at, known) in &log.calls {
+    for (&at, record) in &log.calls {
         read_until(at.0, &mut copy)?;
-        copy.repeat(known, log)?;
+        copy.repeat(record, log)?;
         let Some(state) = log.states.get(&at) else {
             continue;
         };
@@ -251,10 +245,10 @@ fn replay_from(
             by: copy.me,
             error,
         })?;
-        if copy.me.writes_like(known.by) && found != *state {
+        if copy.me.writes_like(record.by) && found != *state {
             return Err(Finding::States {
                 at,
-                by: [known.by, copy.me],
+                by: [record.by, copy.me],
                 found: [state.clone(), found],
             }
             .into());

@@ -15,17 +15,15 @@ use super::replay::ServiceCopy;
 use crate::panics;
 use crate::probe::{Action, Call};
 
-/// Copies per binary when looking for a difference in results or states.
 const COPIES: usize = 6;
 /// Search budget in calls, summed over all copies. Creating a copy counts as ten.
 const CALLS_MAX: usize = 60_000;
-/// Longer reproductions aren't worth showing.
 const SHOWN_MAX: usize = 30;
 
 /// Describes the shortest list of calls found to reproduce `finding`.
 ///
-/// Returns `None` if it doesn't reproduce or is too long. A `StateMachine`, a log with skipped
-/// entries and a finding without an index aren't attempted.
+/// Returns `None` if the bug doesn't reproduce or needs too many calls. Only tries for a typed
+/// service, a log without skipped entries and a finding with an index.
 pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
     if !plan.new.is_typed() || !log.skipped.is_empty() {
         return None;
@@ -40,6 +38,7 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
         }
         calls.push(last);
     }
+
     let mut trial = Trial {
         plan,
         log,
@@ -49,24 +48,24 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
     let mut lines = trial.run(&calls)?;
 
     // Delta debugging: try dropping each half, then each quarter, and so on.
-    let mut len = calls.len().div_ceil(2);
+    let mut chunk_len = calls.len().div_ceil(2);
     let mut has_removed = false;
-    while len > 0 {
+    while chunk_len > 0 {
         let mut end = calls.len();
         while end > 0 && trial.cost < CALLS_MAX {
-            let start = end.saturating_sub(len);
-            let rest = [&calls[..start], &calls[end..]].concat();
-            if let Some(shown) = trial.run(&rest) {
-                calls = rest;
-                lines = shown;
+            let start = end.saturating_sub(chunk_len);
+            let remaining = [&calls[..start], &calls[end..]].concat();
+            if let Some(remaining_lines) = trial.run(&remaining) {
+                calls = remaining;
+                lines = remaining_lines;
                 has_removed = true;
             }
             end = start;
         }
 
         // Keep removing single calls until that no longer helps.
-        if len > 1 {
-            len = len.div_ceil(2);
+        if chunk_len > 1 {
+            chunk_len = chunk_len.div_ceil(2);
         } else if !std::mem::take(&mut has_removed) {
             break;
         }
@@ -110,28 +109,31 @@ impl<'a> Trial<'a> {
         let mut opened = BTreeSet::new();
         let mut log = Executed::default();
         log.upgrade = self.log.upgrade;
+
         let mut token = 0;
 
         for &call in calls {
             for copy in &mut copies {
                 copy.advance(call, &log).ok()?;
             }
-            let at = call.context;
-            let context = QueryContext::at(at.index())
-                .with_time(at.now())
-                .with_version(at.version());
-            let context = context.with_clock(at.clock()).with_timeline(at.timeline());
+            let recorded = call.context;
+            let context = QueryContext::at(recorded.index())
+                .with_time(recorded.now())
+                .with_version(recorded.version());
+            let context = context
+                .with_clock(recorded.clock())
+                .with_timeline(recorded.timeline());
             // As in the cluster, callbacks use the tokens between those of the recorded calls.
             let mut callback = |action| {
                 token += 1;
                 Call {
                     action,
-                    context: context.with_token(token).with_seed(at.seed() ^ token),
+                    context: context.with_token(token).with_seed(recorded.seed() ^ token),
                     reply_max: 0,
                 }
             };
             let is_read = matches!(call.action, Action::Read(_));
-            while !is_read && let Some(id) = copies[0].due_timer(at.now()) {
+            while !is_read && let Some(id) = copies[0].due_timer(recorded.now()) {
                 if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {
                     return Some(lines);
                 }
@@ -140,7 +142,7 @@ impl<'a> Trial<'a> {
             let client = match call.action {
                 Action::Timer(_) => continue,
                 Action::SessionOpened(client) | Action::SessionClosed(client, _) => Some(client),
-                Action::Write(_) | Action::Read(_) => at.client(),
+                Action::Write(_) | Action::Read(_) => recorded.client(),
             };
             if let Some(client) = client
                 && opened.insert(client)
@@ -156,14 +158,14 @@ impl<'a> Trial<'a> {
             }
 
             if !is_read {
-                token = at.token();
+                token = recorded.token();
             }
             if self.execute(&mut copies, call, &mut lines)? {
                 return Some(lines);
             }
         }
 
-        let is_shown = match self.finding {
+        let is_reproduced = match self.finding {
             Finding::Invariant { name, .. } => copies.iter().any(|copy| copy.breaks(name)),
             Finding::Unwritable { .. } => copies.iter().any(|copy| copy.state().is_err()),
             Finding::States { .. } => {
@@ -172,7 +174,7 @@ impl<'a> Trial<'a> {
             }
             _ => false,
         };
-        (is_shown && !lines.is_empty()).then_some(lines)
+        (is_reproduced && !lines.is_empty()).then_some(lines)
     }
 
     /// Executes `call` on all copies. Returns whether it reproduces the bug, or `None` on an

@@ -15,10 +15,8 @@ use crate::swarm::options::Options;
 use crate::swarm::service::operation::Operation;
 use crate::swarm::service::plan::Plan;
 
-/// Fraction of runs with local reads.
 const SHARE: f64 = 0.25;
 
-/// How many recent operations to pick a request from.
 const RECENT: usize = 32;
 
 /// Issues local reads, which each process's [checker](crate::checkers::local_reads) verifies.

@@ -26,13 +26,10 @@ use crate::checkers::Violation;
 use crate::probe::CallResult;
 use crate::streams::stream;
 
-/// Mean delay before a client cancels an operation, if it does.
 const TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Total operations in the burst that gives an isolated leader a long uncommitted tail.
 const TAIL_OPERATIONS: usize = 48;
 
-/// All clients of a run.
 pub(super) struct Workload {
     plan: Arc<Plan>,
     pub(super) logs: Logs,
@@ -41,16 +38,13 @@ pub(super) struct Workload {
     local_reader: Option<LocalReader>,
     /// In submission order.
     pub(super) operations: Vec<Operation>,
-    /// The highest version active on any replica.
     version: u32,
     /// Silences sessionless clients when the upgrade changes the interface, because nodes couldn't
-    /// tell which one their requests are for.
+    /// tell which interface their requests are for.
     needs_sessions: bool,
     /// The lowest reply cache limit so far.
     cache_bytes_min: usize,
-    /// Number of successful replies.
     pub(super) answered: u64,
-    /// The first unjustified refusal or lost reply.
     pub(super) invalid_reply: Option<String>,
 }
 
@@ -59,7 +53,6 @@ struct ClientWork {
     generator: Generator,
     state: SimulatedClient,
     left: usize,
-    /// Maximum operations in flight.
     pipeline: usize,
     /// If the client submits in bursts, the options and the RNG for burst sizes.
     bursts: Option<(Bundles, SmallRng)>,
@@ -68,7 +61,6 @@ struct ClientWork {
 }
 
 struct Outstanding {
-    /// Index into `Workload::operations`.
     operation: usize,
     cancel_at: Instant,
 }
@@ -120,7 +112,6 @@ impl ClientWork {
     }
 }
 
-/// In an upgrade, about half of the clients are old.
 pub(super) fn age_of_client(options: &Options, number: usize) -> Age {
     let is_old = options.upgrades() && stream(options.seed, "old client", number as u64).random();
     if is_old { Age::Old } else { Age::New }
@@ -160,7 +151,6 @@ impl Workload {
             .count() as u64
     }
 
-    /// Returns when the next client has to act.
     pub(super) fn next(&self) -> Instant {
         let submits = self
             .clients
@@ -177,10 +167,11 @@ impl Workload {
     /// Counts the in-flight operations that are bound to complete: those with a session or behind a
     /// router.
     pub(super) fn outstanding(&self, options: &Options) -> usize {
-        let counts = |client: &&ClientWork| client.state.has_session || options.router().is_some();
+        let is_bound_to_complete =
+            |client: &&ClientWork| client.state.has_session || options.router().is_some();
         self.clients
             .iter()
-            .filter(counts)
+            .filter(is_bound_to_complete)
             .map(|client| client.outstanding.len())
             .sum()
     }
@@ -210,11 +201,13 @@ impl Workload {
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
+
         self.observe_cluster(options, world);
         for number in 0..self.clients.len() {
             for (at, completion) in world.client_mut(number).take_completions() {
                 self.complete(options, world, number, at, completion);
-                // Only close if another operation follows, since that makes the run wait for it.
+                // Only end the session if another operation follows, which makes the run wait until
+                // it has ended.
                 let client = &mut self.clients[number];
                 if client.left > 0 && client.state.details.random_bool(options.sessions.closes) {
                     if options.sessions.abandons {
@@ -238,7 +231,6 @@ impl Workload {
         }
     }
 
-    /// Tracks the cluster's settings and active version.
     fn observe_cluster(&mut self, options: &Options, world: &World) {
         if options.operator.settings
             && let Some(leader) = world.leader().and_then(|id| world.node(id))
@@ -278,7 +270,6 @@ impl Workload {
         }
     }
 
-    /// Submits one operation, or a burst.
     fn take_turn(&mut self, options: &Options, world: &mut World, number: usize) {
         let client = &mut self.clients[number];
         let mut count = 1;
@@ -467,6 +458,8 @@ impl Workload {
         ))
     }
 
+    /// Records an operation's outcome and the index at which it executed, and starts its client's
+    /// think time.
     pub(super) fn complete(
         &mut self,
         options: &Options,
@@ -510,7 +503,7 @@ impl Workload {
             Outcome::Ok(_) | Outcome::ServiceError(_)
         );
         // A direct copy of a read may execute after the bundle that contains it.
-        let is_from = |index: &u64| {
+        let produced_reply = |index: &u64| {
             let is_received = |answer: &CallResult| match (answer, &completion.outcome) {
                 (CallResult::Reply(given), Outcome::Ok(received)) => given == received,
                 (_, outcome) => !matches!(outcome, Outcome::Ok(_)),
@@ -524,7 +517,7 @@ impl Workload {
         let in_bundle = world
             .client_mut(number)
             .number_in_bundle(&completion)
-            .filter(|index| !operation.is_read || is_from(index));
+            .filter(|index| !operation.is_read || produced_reply(index));
         operation.index = match completion.entry_index {
             Some(index) if is_executed => {
                 Some(in_bundle.unwrap_or_else(|| world.checkers().numbers().last_of(index)))
@@ -534,7 +527,8 @@ impl Workload {
         operation.end = Some((at, completion.outcome));
     }
 
-    /// Checks the outcome of a `len`-byte request. Replies are compared with the log later.
+    /// Returns whether `outcome` is impossible for a `len`-byte request in this run. Replies are
+    /// compared with the log later.
     fn is_unjustified(&self, options: &Options, outcome: &Outcome, len: usize) -> bool {
         let request_max = options.limits.request_max;
         match outcome {

@@ -31,9 +31,7 @@ const LEASE_DRIFT_MAX: u32 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     all: BTreeMap<u64, Session>,
-    /// The last call checked.
     last: Option<(Place, QueryContext)>,
-    /// The context of the last write.
     written: Option<QueryContext>,
     bytes: usize,
     /// The lowest event size limit so far.
@@ -63,7 +61,6 @@ impl Sessions {
         }
     }
 
-    /// Records that the cluster may drop events larger than `len_max` bytes.
     pub(super) fn limit_messages(&mut self, len_max: usize) {
         self.len_max = self.len_max.min(len_max);
     }
@@ -77,6 +74,7 @@ impl Sessions {
         let [log] = &logs.all()[..] else {
             return Ok(());
         };
+
         let from = self
             .last
             .map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
@@ -119,8 +117,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Checks that the service was told about every session that left the table, unless an entry
-    /// `was_skipped` along with its callbacks.
+    /// Checks that the service was told about every session that has left the session table.
+    /// Skipping an entry also skips its callbacks, so `was_skipped` excuses this.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
         let last = self.last.map_or(0, |((index, _), _)| index);
         let is_ahead = |applied| {
@@ -158,7 +156,6 @@ impl Sessions {
         self.all.get(&id).map_or(0, |session| session.sent.len())
     }
 
-    /// Returns how many of a live session's first `count` events are still undelivered.
     pub(crate) fn undelivered(&self, id: u64, count: usize) -> usize {
         self.all
             .get(&id)
@@ -166,17 +163,21 @@ impl Sessions {
             .map_or(0, |session| count.saturating_sub(session.taken))
     }
 
+    /// Checks that a call's time, token and seed follow those of earlier calls, and that its
+    /// session is open.
     fn check_call(&mut self, place: Place, call: &Call) -> Result {
         let Call {
             action, context, ..
         } = call;
         let index = context.index();
-        if let Some((_, last)) = self.last.replace((place, *context))
-            && (context.now() < last.now()
-                || (index > last.index() && context.token() <= last.token())
-                || (last.clock().is_set() && context.wall_clock() < last.wall_clock()))
-        {
-            return Err(Violation::TimeDecreases { index });
+        if let Some((_, last)) = self.last.replace((place, *context)) {
+            let log_time_decreases = context.now() < last.now();
+            let token_stalls = index > last.index() && context.token() <= last.token();
+            let wall_clock_decreases =
+                last.clock().is_set() && context.wall_clock() < last.wall_clock();
+            if log_time_decreases || token_stalls || wall_clock_decreases {
+                return Err(Violation::TimeDecreases { index });
+            }
         }
 
         if matches!(action, Action::Write(_))
@@ -186,7 +187,7 @@ impl Sessions {
             return Err(Violation::ContextShared { index });
         }
 
-        let (client, ends) = match (action, context.client()) {
+        let (client, ends_session) = match (action, context.client()) {
             (Action::SessionOpened(client), _) => {
                 let session = self.all.entry(client.0).or_default();
                 if session.is_opened {
@@ -211,10 +212,12 @@ impl Sessions {
                 what: format!("{client} acts at index {index}, but is not open"),
             });
         };
-        session.has_ended = ends;
+        session.has_ended = ends_session;
         Ok(())
     }
 
+    /// Checks that session `id` receives the next event that was sent, or misses only events that
+    /// may be dropped.
     fn check_event(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {

@@ -43,23 +43,21 @@ impl Leaders {
     /// Returns a lower bound on what the leader had applied when it answered a query sent at
     /// `time`, or `None` if leadership has changed since and either leader may have answered.
     pub(super) fn executed_at(&self, cluster: ClusterId, time: Instant) -> Option<LogIndex> {
-        let position = self
-            .samples
-            .partition_point(|sample| sample.at <= time)
-            .checked_sub(1)?;
+        let samples_until_time = self.samples.partition_point(|sample| sample.at <= time);
+        let position = samples_until_time.checked_sub(1)?;
         let first = self.samples[position]
             .leader
             .filter(|leader| leader.cluster == cluster)?;
 
-        // A leader re-executes its log after a skip, so the index can go back.
-        self.samples[position..]
-            .iter()
-            .try_fold(first.executed, |executed, sample| {
-                let leader = sample
-                    .leader
-                    .filter(|leader| leader.cluster == cluster && leader.term == first.term)?;
-                Some(executed.min(leader.executed))
-            })
+        // Take the minimum, because a leader re-executes its log after skipping an entry.
+        let mut executed = first.executed;
+        for sample in &self.samples[position..] {
+            let leader = sample
+                .leader
+                .filter(|leader| leader.cluster == cluster && leader.term == first.term)?;
+            executed = executed.min(leader.executed);
+        }
+        Some(executed)
     }
 }
 

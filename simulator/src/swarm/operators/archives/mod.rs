@@ -37,7 +37,7 @@ pub const DIRECTORY: &str = "/archive";
 
 /// Fraction of claims checked immediately. Listing the archive is slow, and each check also covers
 /// earlier claims.
-const CLAIMS_CHECKED: f64 = 0.25;
+const CLAIM_CHECK_RATE: f64 = 0.25;
 
 /// A machine on which a supervisor runs `cluster backup --follow`.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ pub struct Archiving {
     leaders: Leaders,
     /// The highest index reported as recoverable, per cluster.
     claimed: BTreeMap<ClusterId, LogIndex>,
-    /// Defers checking the claims to the end of the poll. A later event in the same poll may prune
-    /// a replaced cluster, whose entries an earlier check would still expect on disk.
+    /// Whether to check the claims at the end of this poll. Checking earlier could miss that a
+    /// later event has pruned a replaced cluster, and wrongly expect its entries on disk.
     are_claims_due: bool,
 }
 
@@ -125,7 +125,6 @@ impl Archiving {
             .is_some_and(|claimed| *claimed >= index)
     }
 
-    /// Returns a description if the archive is missing acknowledged entries.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         let cluster = world.node(world.leader()?)?.cluster();
         let acknowledged = world.clients().acknowledged();
@@ -138,10 +137,7 @@ impl Archiving {
         ))
     }
 
-    /// Lists the archive.
-    ///
-    /// # Panics
-    /// Panics if the directory is unreadable, which no injected fault causes.
+    /// Lists the archive. Panics if the directory is unreadable, which no injected fault causes.
     pub fn list(&self) -> Archive {
         Archive::list(&self.disk.files(), Path::new(DIRECTORY)).expect("the archive can be listed")
     }
@@ -151,7 +147,7 @@ impl Archiving {
         self.disk.set_fault(None);
         self.is_disk_full = false;
 
-        // Otherwise it would exit later and stay down.
+        // An archiver that is shutting down would otherwise exit later and stay down.
         if self.process.as_ref().is_some_and(Process::is_stopping) {
             self.kill(world);
         }
@@ -199,7 +195,8 @@ impl Archiving {
         }
     }
 
-    /// Polls the archiver. Must be called at least every [`POLL_INTERVAL`](crate::swarm::POLL_INTERVAL).
+    /// Polls the archiver. Must be called at least every
+    /// [`POLL_INTERVAL`](crate::swarm::POLL_INTERVAL).
     pub fn act(&mut self, world: &mut World) {
         self.leaders.sample(world);
         let Some(process) = &mut self.process else {
@@ -215,7 +212,8 @@ impl Archiving {
                     self.handle(world, event);
                 }
             }
-            // The archiver may have reacted to the failed calls, which a dead process can't.
+            // The archiver may have reacted to the failed disk calls. A crashed process couldn't
+            // have, so ignore its other events.
             if self.rng.random() {
                 self.lose_power(world);
             } else {
@@ -242,11 +240,8 @@ impl Archiving {
         }
     }
 
-    /// Replays `history` to `target` with the world's binary number `program`, checks the resulting
-    /// backup against the replicas' state, and returns it.
-    ///
-    /// # Errors
-    /// Returns the error that `cluster replay` would print.
+    /// Runs `cluster replay` on `history` up to `target` with the world's binary number `program`.
+    /// Checks the resulting backup against the replicas' state, and returns it.
     pub fn replay(
         &mut self,
         world: &mut World,
@@ -298,6 +293,7 @@ impl Archiving {
         }
     }
 
+    /// Records what `status` claims to be recoverable, for [`check_claims`](Self::check_claims).
     /// `now` is on the archiver's clock.
     fn observe(&mut self, world: &mut World, now: r2p2::Instant, status: Status) {
         if status.gaps > self.status.gaps {
@@ -334,14 +330,17 @@ impl Archiving {
         };
         if !self.has_reached(cluster, executed) {
             self.claimed.insert(cluster, executed);
-            self.are_claims_due |= self.rng.random_bool(CLAIMS_CHECKED);
+            self.are_claims_due |= self.rng.random_bool(CLAIM_CHECK_RATE);
         }
     }
 
+    /// Reports a violation if `archive` is missing entries that the archiver has called
+    /// recoverable.
     fn check_claims(&self, world: &mut World, archive: &Archive) {
         if let Some(error) = archive.unreadable().first() {
             fail(world, format!("a base cannot be read: {}", error.detail()));
         }
+
         for (cluster, claimed) in &self.claimed {
             let ranges = archive
                 .history(*cluster)

@@ -32,7 +32,6 @@ pub(super) enum Event {
     Pruned {
         cluster: ClusterId,
     },
-    /// A disk error interrupted a base or pruning.
     DiskFailed(String),
     /// A base failed for a reason that no cluster fault explains.
     BaseFailed(String),
@@ -96,7 +95,6 @@ impl Process {
         }
     }
 
-    /// Simulates a SIGTERM.
     pub(super) fn ask_to_stop(&self) {
         self.shared.borrow_mut().is_stopping = true;
     }
@@ -110,6 +108,7 @@ impl Process {
         self.bases.interrupt(world);
     }
 
+    /// Advances the archiver and any base backup that it requested, and returns the new events.
     pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
         let exit = self.follower.poll(world);
 
@@ -135,7 +134,8 @@ impl Process {
         events
     }
 
-    /// Moves a base into the archive, then prunes.
+    /// Moves a copied base backup into the archive, then prunes. Returns `None` if no base was
+    /// added.
     fn publish(
         &self,
         world: &mut World,
@@ -187,6 +187,7 @@ impl Process {
     }
 }
 
+/// Runs the archiver until it's asked to stop, and requests base backups through `shared`.
 async fn follow(
     mut archiver: Archiver,
     operator: &mut Operator<Link>,

@@ -36,13 +36,13 @@ pub(super) fn check_samples(
             // An old binary can only replay entries that it could have executed.
             let newest = world.programs().len() - 1;
             let old_version = world.programs()[0].versions().version();
-            let suits_oldest = old_version < world.programs()[newest].versions().version()
+            let can_use_old_binary = old_version < world.programs()[newest].versions().version()
                 && world.checkers().archived().was_executed_by(
                     history.cluster(),
                     index,
                     old_version,
                 );
-            let program = if suits_oldest && rng.random() {
+            let program = if can_use_old_binary && rng.random() {
                 0
             } else {
                 newest
@@ -50,7 +50,7 @@ pub(super) fn check_samples(
 
             let target = Target::Entry(index);
             if let Err(error) = replay(world, files, history, target, program, rng) {
-                judge_failure(world, history, range, target, &error);
+                report_if_unexplained(world, history, range, target, &error);
             }
         }
 
@@ -64,7 +64,7 @@ pub(super) fn check_samples(
                 rng,
             )
         {
-            judge_failure(world, history, range, target, &error);
+            report_if_unexplained(world, history, range, target, &error);
         }
     }
 }
@@ -137,7 +137,7 @@ fn random_time(
     );
 
     // A base taken before the cluster's clock was set only records when it was written.
-    let from = if world
+    let earliest = if world
         .checkers()
         .archived()
         .has_time_of_day(history.cluster(), range.first)
@@ -146,12 +146,11 @@ fn random_time(
     } else {
         range.from
     };
-    let is_in_range = from <= Some(time) && Some(time) < time_of(range.last);
+    let is_in_range = earliest <= Some(time) && Some(time) < time_of(range.last);
     is_in_range.then_some(Target::Time(time))
 }
 
-/// Reports a failed replay, unless an injected fault explains it.
-fn judge_failure(
+fn report_if_unexplained(
     world: &mut World,
     history: &History,
     range: &Range,
