@@ -1,8 +1,8 @@
 //! Wraps the `raft` crate so that no message can make it panic. See
 //! docs/internals/protocol/raft-crate.md.
 //!
-//! We use `raft::Raft` directly, because `RawNode` copies every entry twice and adds only a check
-//! of the call order. That order is:
+//! It uses `raft::Raft` directly, because `RawNode` copies every entry twice and only adds a check
+//! of the call order:
 //!
 //! 1. Step, for example with `Consensus::step_append`.
 //! 2. Store the entries from `Consensus::take_unstable` in the log.
@@ -13,9 +13,9 @@
 //!
 //! `raft` only looks at terms and indexes, so we give it empty entries and stage the contents here.
 //!
-//! In the steady state, the node sends one shared Append to all followers. We therefore keep every
-//! peer's `raft` window at 0, so that in Replicate it counts acknowledgements but sends nothing. In
-//! Probe it still sends one Append at a time to find where the logs match.
+//! In the steady state, the node sends one shared Append to all followers. Every peer's `raft`
+//! window is therefore 0, so that in Replicate `raft` counts acknowledgements but sends nothing. In
+//! Probe it still sends Appends to find where the logs match.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry,
@@ -37,7 +37,8 @@ use crate::storage::HardState;
 /// Limits the election timeout's backoff; see [`Timing::ELECTION_TICKS`].
 const DOUBLINGS_MAX: u32 = 4;
 
-/// Exclusive upper bound on the election timeout.
+const TERMS_BEFORE_BACKOFF: u32 = 2;
+
 const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << DOUBLINGS_MAX;
 
 /// The context with which `raft` marks vote requests during a leader transfer.
@@ -63,7 +64,6 @@ pub struct Consensus {
     me: MemberId,
     rng: SmallRng,
     timeout: ElectionTimeout,
-    /// Consecutive terms without a known leader.
     leaderless: u32,
     verified: Verified,
     staged: Staged,
@@ -194,13 +194,13 @@ impl Consensus {
         self.raft.raft_log.persisted
     }
 
-    /// The highest index that is both committed and persisted, and so may be executed.
+    /// The highest index that may be executed.
     pub fn applicable(&self) -> LogIndex {
         guard!("apply-before-persisted", self.commit() > self.persisted());
         self.commit().min(self.persisted())
     }
 
-    /// Advances Raft's clock by one tick.
+    /// Advances Raft's clock by one tick. A sole voter doesn't time out until its log is persisted.
     pub fn tick(&mut self) {
         if self.would_win_unpersisted() {
             guard!("timeout-alone-unpersisted");
@@ -292,7 +292,6 @@ impl Consensus {
         }
     }
 
-    /// Drops WAL-only entries up to `index`, executed or not.
     pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
         self.log_mut().forget_wal_up_to(index);
         // Before campaigning, `raft` reads all entries after `applied`, and panics if one is gone.
@@ -347,6 +346,7 @@ impl Consensus {
         }
     }
 
+    /// Updates the election timeout after `raft` may have changed its term, role or leader.
     fn after_step(&mut self) {
         let term = self.raft.term;
         let role = self.raft.state;
@@ -357,23 +357,27 @@ impl Consensus {
         }
 
         if self.timeout.term != term || self.timeout.role != role {
-            // A vote waits for two disks in sequence, which can outlast the normal timeout.
-            let doublings = self.leaderless.saturating_sub(2).min(DOUBLINGS_MAX);
-            let base = self
+            // Back off after repeated failed elections. A vote waits for two disks in sequence,
+            // which can outlast the normal timeout.
+            let doublings = self
+                .leaderless
+                .saturating_sub(TERMS_BEFORE_BACKOFF)
+                .min(DOUBLINGS_MAX);
+            let base_ticks = self
                 .rng
                 .random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS);
             self.timeout = ElectionTimeout {
                 term,
                 role,
-                ticks: base << doublings,
+                ticks: base_ticks << doublings,
             };
             if role == StateRole::Leader {
                 self.close_windows();
             }
         }
 
-        // Override the timeout that `raft` picks from the thread RNG on every reset, to keep runs
-        // reproducible. While there is a leader, the node does its own failure detection.
+        // `raft` picks its timeout from the thread RNG, so override it to keep runs reproducible.
+        // While there is a leader, the node does its own failure detection.
         let timeout = if self.raft.leader_id == INVALID_ID {
             self.timeout.ticks
         } else {
@@ -390,17 +394,18 @@ fn member_id(raft_id: u64) -> Option<MemberId> {
     }
 }
 
-/// Appends, heartbeats and acknowledgements.
 impl Consensus {
     /// Appends the entries or queues a rejection. Their bodies must already be available.
     pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
         let count = append.entries.0.len() as u64;
-        let entry = |index| RaftEntry {
+        let empty_entry = |index| RaftEntry {
             term: append.entries_term,
             index,
             ..RaftEntry::default()
         };
-        let entries: Vec<RaftEntry> = (append.prev + 1..=append.prev + count).map(entry).collect();
+        let entries: Vec<RaftEntry> = (append.prev + 1..=append.prev + count)
+            .map(empty_entry)
+            .collect();
 
         self.staged = Staged {
             first: append.prev + 1,
@@ -446,6 +451,7 @@ impl Consensus {
         if let Some(reject) = ack.reject {
             message.reject = true;
             message.index = reject.index;
+            // Clamp the hint to our log. Its term doesn't apply to the clamped index.
             message.reject_hint = reject.hint.min(self.log().last());
             message.log_term = if reject.hint <= self.log().last() {
                 reject.hint_term
@@ -499,7 +505,6 @@ impl Consensus {
     }
 }
 
-/// The commit index.
 impl Consensus {
     /// The highest index known to match the current leader's log.
     pub fn verified(&self) -> LogIndex {
@@ -519,8 +524,8 @@ impl Consensus {
         self.raft.commit_to_current_term()
     }
 
-    /// Commits up to `index`, which some node knew to be committed in term `known_in`. Stops
-    /// following any leader from an earlier term, which may be missing those entries.
+    /// Commits up to `index`, which another node knew to be committed in term `known_in`. A leader
+    /// from an earlier term may be missing those entries, so this node stops following it.
     pub fn commit_known(&mut self, index: LogIndex, known_in: Term) {
         self.catch_up_with_term(known_in);
         self.commit_to(index, None);
@@ -565,6 +570,8 @@ impl Consensus {
         self.commit_to(index, Some(self.term()))
     }
 
+    /// Advances the commit index if the entry at `index` is in the log and matches `only_in_term`.
+    /// Returns whether it advanced.
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Past the end of the log, `raft` accepts any term as a match and panics. See
         // `tests/raft_traps/commit.rs`.
@@ -591,13 +598,12 @@ impl Consensus {
     }
 }
 
-/// Elections and leader transfer.
 impl Consensus {
-    /// `raft` panics if a node wins an election before its log is persisted. Only a sole voter can,
-    /// because others' votes arrive after that.
+    /// Whether this node is the sole voter and its log isn't persisted yet. `raft` panics if a node
+    /// wins in that state. With other voters, their votes only arrive once the log is persisted.
     fn would_win_unpersisted(&self) -> bool {
-        let alone = self.membership.voters().all(|voter| voter == self.me);
-        alone && !self.is_leader() && self.persisted() < self.log().last()
+        let is_sole_voter = self.membership.voters().all(|voter| voter == self.me);
+        is_sole_voter && !self.is_leader() && self.persisted() < self.log().last()
     }
 
     /// Starts a pre-vote now. A no-op on a learner, or a sole voter with an unpersisted log.
@@ -647,16 +653,20 @@ impl Consensus {
     /// Returns the election term and vote request, if campaigning. With `transfer`, voters may
     /// grant it even though they still have a leader.
     pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
-        let pre = self.is_pre_candidate();
-        if !pre && self.raft.state != StateRole::Candidate {
+        let is_pre_vote = self.is_pre_candidate();
+        if !is_pre_vote && self.raft.state != StateRole::Candidate {
             return None;
         }
 
-        let term = if pre { self.term() + 1 } else { self.term() };
+        let term = if is_pre_vote {
+            self.term() + 1
+        } else {
+            self.term()
+        };
         let (last_term, last) = self.last();
         let (commit, commit_term) = self.raft.raft_log.commit_info();
         let vote = Vote {
-            pre,
+            pre: is_pre_vote,
             transfer,
             last,
             last_term,
@@ -727,7 +737,9 @@ impl Consensus {
             "timeout-now-from-non-leader",
             term == self.term() && self.leader() != Some(from)
         );
-        term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
+
+        let is_from_leader = term == self.term() && self.leader() == Some(from);
+        is_from_leader || mutated!(AnyTimeoutNowObeyed)
     }
 
     /// Campaigns immediately if this node [obeys](Self::obeys_timeout_now) the sender.
@@ -774,7 +786,6 @@ impl Consensus {
     }
 }
 
-/// Membership, settings and snapshots.
 impl Consensus {
     /// The membership used to count votes and acknowledgements.
     pub fn membership(&self) -> &Membership {
@@ -806,12 +817,11 @@ impl Consensus {
         self.raft.promotable()
     }
 
-    /// Adopts the log's latest membership after unstable entries are stored, and returns whether it
-    /// changed.
+    /// Reconfigures `raft` with the log's latest membership, and returns whether it changed. Call
+    /// this after storing unstable entries.
     ///
     /// A leader's log only grows, so it applies the change incrementally and keeps its followers'
-    /// progress. Other nodes rebuild `raft`, since changes may have been truncated or batched, and
-    /// they have no progress to lose.
+    /// progress. Other nodes rebuild `raft`, since changes may have been truncated or batched.
     pub fn follow_membership(&mut self) -> bool {
         let next = self.log().membership();
         if *next == self.membership {
@@ -819,12 +829,12 @@ impl Consensus {
         }
 
         let next = next.clone();
-        let before = std::mem::replace(&mut self.membership, next);
+        let previous = std::mem::replace(&mut self.membership, next);
         if self.is_leader() {
-            let change = conf_change(&before, &self.membership);
-            // Skip address-only changes: `raft` treats an empty change as leaving a joint
-            // membership. When we are leaving one, that's exactly the call it needs.
-            let affects_raft = before.is_joint() || !change.changes.is_empty();
+            let change = conf_change(&previous, &self.membership);
+            // `raft` takes an empty change to mean leaving a joint membership, so skip changes that
+            // only affect addresses.
+            let affects_raft = previous.is_joint() || !change.changes.is_empty();
             if affects_raft {
                 self.raft
                     .apply_conf_change(&change)
@@ -895,11 +905,11 @@ impl Consensus {
         };
         let mut raft = new_raft(&config, log);
 
-        let before = &mut self.raft;
-        raft.leader_id = before.leader_id;
-        raft.election_elapsed = before.election_elapsed;
-        raft.raft_log.persisted = before.raft_log.persisted.min(last);
-        raft.msgs = std::mem::take(&mut before.msgs);
+        let old = &mut self.raft;
+        raft.leader_id = old.leader_id;
+        raft.election_elapsed = old.election_elapsed;
+        raft.raft_log.persisted = old.raft_log.persisted.min(last);
+        raft.msgs = std::mem::take(&mut old.msgs);
         self.raft = raft;
         self.after_step();
     }
@@ -922,6 +932,7 @@ fn new_raft(config: &raft::Config, log: Log) -> Raft<Log> {
         .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 
+/// Translates the difference between two consecutive memberships into a `raft` change.
 fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     let is_learner =
         |membership: &Membership, id| membership.learners().any(|learner| learner == id);
@@ -931,7 +942,7 @@ fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
         return change;
     }
 
-    let mut add = |change_type, id: MemberId| {
+    let mut push_change = |change_type, id: MemberId| {
         change.changes.push(ConfChangeSingle {
             change_type,
             node_id: id.raft(),
@@ -941,16 +952,16 @@ fn conf_change(before: &Membership, after: &Membership) -> ConfChangeV2 {
 
     for (id, member) in &after.members {
         match member.role {
-            MemberRole::Joining => add(ConfChangeType::AddNode, *id),
-            MemberRole::Leaving => add(ConfChangeType::RemoveNode, *id),
+            MemberRole::Joining => push_change(ConfChangeType::AddNode, *id),
+            MemberRole::Leaving => push_change(ConfChangeType::RemoveNode, *id),
             MemberRole::Learner { .. } if !is_learner(before, *id) => {
-                add(ConfChangeType::AddLearnerNode, *id)
+                push_change(ConfChangeType::AddLearnerNode, *id)
             }
             MemberRole::Learner { .. } | MemberRole::Voter => {}
         }
     }
     for id in before.members.keys().filter(|id| after.get(**id).is_none()) {
-        add(ConfChangeType::RemoveNode, *id);
+        push_change(ConfChangeType::RemoveNode, *id);
     }
 
     if after.is_joint() {

@@ -40,8 +40,8 @@
 //!   them. Direct reads complete with [`Node::handle_executed_reads`], state hashes with
 //!   [`Node::handle_digest`] and snapshots with [`Node::handle_snapshot_store`].
 //! - [`Output::SnapshotStore`] goes to a [`SnapshotStore`](crate::snapshot::SnapshotStore) or the
-//!   [`Wal`], and completes with [`Node::handle_snapshot_store`]. It may be slow and must not
-//!   block the network.
+//!   [`Wal`], and completes with [`Node::handle_snapshot_store`]. It may be slow and must not block
+//!   the network.
 //!
 //! # Invariants
 //!
@@ -393,6 +393,9 @@ impl Node {
         let is_for_all = via == Via::Group || parts.config.unicast;
         if is_for_all && (is_new || Intake::is_part_for_log(packet)) {
             parts.out.counters_mut().client_packets_for_all += 1;
+            if let Some(leader) = &mut parts.leader {
+                leader.record_client_packet();
+            }
         }
     }
 

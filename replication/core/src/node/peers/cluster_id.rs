@@ -17,11 +17,9 @@ use crate::node::output::Outbox;
 use crate::node::replica::Replica;
 use crate::storage::Stored;
 
-/// Maximum number of foreign clusters to warn about.
 const FOREIGN_CLUSTERS_MAX: usize = 16;
 
-/// Placeholder member under which the cluster id is stored among the boot ids, which likewise must
-/// never be forgotten.
+/// The cluster id is stored among the boot ids, under this placeholder member.
 const CLUSTER: MemberId = MemberId::from_raft(0);
 
 #[derive(Debug)]
@@ -29,7 +27,6 @@ pub(super) struct ClusterIdentity {
     config: Arc<NodeConfig>,
     /// May be incomplete until the first settings are committed.
     id: ClusterId,
-    /// Foreign clusters that were already warned about.
     foreign_clusters: BTreeSet<(GroupId, ClusterId)>,
     has_reported_anonymous: bool,
 }
@@ -42,27 +39,27 @@ impl ClusterIdentity {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Self {
-        let stored = stored
+        let stored_id = stored
             .boot_ids
             .iter()
             .rev()
             .find(|(member, _)| *member == CLUSTER)
             .map(|(_, id)| ClusterId(*id));
 
-        // The configured identity has the cluster id or its origin. A restored node finds the
-        // origin in its snapshot.
+        // The configuration may hold only the id's origin. A restored node finds that in its
+        // snapshot instead.
         let log = replica.raft().log();
-        let configured = config.settings.cluster;
-        let known = if configured == ClusterId::UNKNOWN {
+        let configured_id = config.settings.cluster;
+        let fallback_id = if configured_id == ClusterId::UNKNOWN {
             log.settings_at(log.oldest() - 1).cluster
         } else {
-            configured
+            configured_id
         };
-        if stored.is_none() && configured.is_complete() {
-            replica.store_boot_id(CLUSTER, configured.0);
+        if stored_id.is_none() && configured_id.is_complete() {
+            replica.store_boot_id(CLUSTER, configured_id.0);
         }
 
-        let id = stored.unwrap_or(known);
+        let id = stored_id.unwrap_or(fallback_id);
         out.set_cluster(id);
         Self {
             config: Arc::clone(config),
@@ -87,7 +84,6 @@ impl ClusterIdentity {
         }
     }
 
-    /// Switches to a new cluster with a random id.
     pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let random = mix(&[self.config.cluster_seed, self.id.0]);
         self.enter(ClusterId::UNKNOWN.complete_with(random), replica, out);
@@ -100,7 +96,7 @@ impl ClusterIdentity {
         replica.store_boot_id(CLUSTER, cluster.0);
     }
 
-    /// Whether a message may be from this group and cluster. Counts and reports it otherwise.
+    /// Whether a message may be from this group and cluster. Warns if not.
     pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
             guard!("peer-of-other-group");
@@ -138,9 +134,13 @@ impl ClusterIdentity {
     }
 
     fn report_foreign_cluster(&mut self, from: Address, group: GroupId, other: ClusterId) {
-        let foreign_clusters = &mut self.foreign_clusters;
-        if foreign_clusters.len() < FOREIGN_CLUSTERS_MAX && foreign_clusters.insert((group, other))
-        {
+        let has_capacity = self.foreign_clusters.len() < FOREIGN_CLUSTERS_MAX;
+        if !has_capacity {
+            return;
+        }
+
+        let is_new = self.foreign_clusters.insert((group, other));
+        if is_new {
             tracing::warn!(
                 node = %self.config.me.node(),
                 %from,

@@ -8,20 +8,16 @@ use r2p2::{Address, Instant};
 use crate::id::{MemberId, NodeId};
 use crate::node::output::Destination;
 
-/// Maximum number of replies to unknown senders per tick.
 const REPLIES_PER_TICK: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Inquiries {
     /// When a leader was last heard or last searched for.
     led_at: Instant,
-    /// Round-robin counter for the search.
     searches: usize,
     /// The last unknown node that refused this process, to be asked for its membership.
     refuser: Option<Destination>,
-    /// Earliest time to query a refuser again.
     ask_refuser_at: Instant,
-    /// Replies to unknown senders left in this tick.
     reply_budget: u32,
 }
 
@@ -71,7 +67,6 @@ impl Inquiries {
         Some(refuser)
     }
 
-    /// Consumes one reply from this tick's budget, or returns `false` if it is exhausted.
     pub(super) fn try_reply(&mut self) -> bool {
         if self.reply_budget == 0 {
             return false;

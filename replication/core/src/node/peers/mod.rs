@@ -5,9 +5,8 @@
 //! leader it was meant to remove.
 //!
 //! A node that was down for a long time may know none of the current members. It then asks unknown
-//! senders for the membership and listens to the members they list, but never counts a quorum by
-//! that list. Nodes share only *committed* memberships, so an epoch always denotes the same
-//! members.
+//! senders for the membership and listens to the members they list, but never uses that list for
+//! quorums. Nodes share only *committed* memberships, so an epoch always denotes the same members.
 //!
 //! See docs/internals/protocol/restart.md and docs/internals/protocol/membership.md#membership.
 
@@ -54,7 +53,11 @@ use crate::storage::{PeerStorage, Stored};
 /// Domain separator for acknowledgement tags. The first word of a request digest ends in 0 or 1.
 const ACKNOWLEDGEMENT: u64 = 2;
 
-/// What a node knows about the other members and their processes.
+const REASSEMBLY_SLOTS_PER_PEER: usize = 256;
+
+/// Bytes that a peer message may need in addition to its payload.
+const MESSAGE_OVERHEAD_MAX: usize = 4096;
+
 pub(super) struct Peers {
     config: Arc<NodeConfig>,
     roster: Roster,
@@ -69,7 +72,6 @@ pub(super) struct Peers {
     moves: Moves,
     path_mtu: PathMtu,
     stale_stores: StaleStores,
-    /// When to next exchange WAL positions with the other members.
     exchange_at: Instant,
     /// The last WAL batch reported to the other members, who use it to detect a rollback.
     reported_batch: u64,
@@ -80,7 +82,6 @@ type Parsed = Result<(Envelope, Message), MessageError>;
 /// The datagram is not a valid packet of a peer message.
 struct Malformed;
 
-/// The outcome of [`Peers::receive`].
 #[derive(Debug)]
 pub(super) enum Received {
     /// Rejected or fully handled.
@@ -94,7 +95,6 @@ pub(super) enum Received {
     /// A member has accepted this process.
     PeerHelloAck,
     Aggregator(Term, Message),
-    /// A message from an accepted member.
     Member(MemberId, Term, Message),
 }
 
@@ -111,8 +111,8 @@ impl Peers {
         // Only Bodies, snapshot chunks and Appends with a body span several datagrams.
         let limits = ReassemblyLimits {
             message_max: message_max(config.limits.request_max),
-            slots_per_peer: 256,
-            slots_max: 256 * MEMBERS_MAX,
+            slots_per_peer: REASSEMBLY_SLOTS_PER_PEER,
+            slots_max: REASSEMBLY_SLOTS_PER_PEER * MEMBERS_MAX,
             bytes_max: config.limits.reassembly_bytes_max,
             ..ReassemblyLimits::default()
         };
@@ -152,7 +152,6 @@ impl Peers {
         self.roster.peers()
     }
 
-    /// The members to fetch data from. See [`Roster::sources`].
     pub(super) fn sources(&self) -> &[MemberId] {
         self.roster.sources()
     }
@@ -168,7 +167,7 @@ impl Peers {
         self.roster.boot_id(member)
     }
 
-    /// Whether an exit notification is for the known process of `member`. Counts it if not.
+    /// Whether an exit notification is for the process of `member` that we know.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
         if !is_known {
@@ -194,7 +193,6 @@ impl Peers {
         )
     }
 
-    /// Returns `membership` with all verified address changes applied.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         self.roster.located(membership)
     }
@@ -216,13 +214,11 @@ impl Peers {
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
     }
 
-    /// Adopts the cluster id and request size limit from the settings.
     pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
         self.identity.follow_settings(replica, out);
         self.follow_request_max(replica.raft().settings());
     }
 
-    /// Resizes the reassembler to fit the largest request that `settings` allow.
     pub(super) fn follow_request_max(&mut self, settings: &Settings) {
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
@@ -231,7 +227,6 @@ impl Peers {
         }
     }
 
-    /// Whether [`Self::follow_membership`] has changes to pick up.
     pub(super) fn is_outdated(&self, raft: &Consensus) -> bool {
         self.roster.is_outdated(raft.committed_membership().epoch)
     }
@@ -249,6 +244,7 @@ impl Peers {
         for Departed { member, .. } in &departed {
             self.peer_hellos.forget(*member);
         }
+
         if committed.was_removed(self.config.me) {
             self.leave(me, committed, cx);
             return false;
@@ -267,23 +263,24 @@ impl Peers {
 
     /// Tells a removed member to stop. Otherwise it would have to ask the members it knows, who may
     /// all have left by then.
-    fn notify_removed(&self, removed: MemberId, at: Address, cx: &mut Context<'_>) {
+    fn notify_removed(&self, removed: MemberId, address: Address, cx: &mut Context<'_>) {
         let committed = self.shareable_membership(cx.raft);
         if committed.was_removed(removed) {
             let node = removed.node();
             let message = Message::Members(committed.as_sent_to(node));
-            cx.out.send_to(Destination::Peer { node, at }, 0, &message);
+            cx.out
+                .send_to(Destination::Peer { node, at: address }, 0, &message);
         }
     }
 
-    /// Stops this node because `membership`, as reported by `by`, has removed or superseded it.
-    fn leave(&mut self, by: NodeId, membership: &Membership, cx: &mut Context<'_>) {
+    /// Stops this node because `reporter` knows a `membership` that has removed or superseded it.
+    fn leave(&mut self, reporter: NodeId, membership: &Membership, cx: &mut Context<'_>) {
         if membership.expects(self.config.me.node()) {
             self.stale_stores
-                .handle_successor(by, self.config.durable, cx);
+                .handle_successor(reporter, self.config.durable, cx);
         } else {
             cx.out.stop(StopReason::Removed {
-                by,
+                by: reporter,
                 me: self.config.me,
             });
         }
@@ -297,7 +294,6 @@ impl Peers {
         self.stale_stores.accept(replica.next_batch());
     }
 
-    /// Warns about a request that carried another cluster's id, or none.
     pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
         self.identity.report_misdirected(misdirected);
     }
@@ -351,11 +347,9 @@ impl Peers {
     }
 }
 
-/// Receiving.
 impl Peers {
-    /// Reassembles and filters a datagram from another node or the aggregator.
-    ///
-    /// Every rejection is counted by reason, and persistent ones are logged.
+    /// Reassembles a datagram from another node or the aggregator, and checks its cluster, address
+    /// and process. Every rejection is counted by reason.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -386,6 +380,7 @@ impl Peers {
                 return Received::Nothing;
             }
         };
+
         if !self.identity.admits(from, &envelope, out) {
             return Received::Nothing;
         }
@@ -422,6 +417,7 @@ impl Peers {
                 Received::Nothing
             };
         }
+
         if !self.accept_process(now, origin, &envelope, &message, replica, out)
             || !self.may_handle(now, &message, out)
         {
@@ -478,8 +474,8 @@ impl Peers {
         self.warn_malformed(now, from);
     }
 
-    /// Parses the message that `packet` completes, if any. Single-packet messages are parsed in
-    /// place.
+    /// Parses the message that `packet` completes, or returns `None` if fragments are still
+    /// missing.
     #[inline]
     fn parse(
         &mut self,
@@ -500,11 +496,11 @@ impl Peers {
             return Ok(Some(Message::parse_borrowed(packet.payload())));
         }
 
-        let whole = self
+        let reassembled = self
             .reassembler
             .accept_parsed(now, from, &header, packet.payload())
             .map_err(|_| Malformed)?;
-        Ok(whole.map(|whole| Message::parse(&whole.body)))
+        Ok(reassembled.map(|reassembled| Message::parse(&reassembled.body)))
     }
 
     /// Handles messages about addresses, restarts and path MTU, and returns all others to the
@@ -564,7 +560,8 @@ impl Peers {
         })
     }
 
-    /// Checks the sending process against the one on record, and refuses it if it is unacceptable.
+    /// Checks the sending process against the one on record, and persists it if it is new. Returns
+    /// `false` after refusing it.
     fn accept_process(
         &mut self,
         now: Instant,
@@ -580,7 +577,7 @@ impl Peers {
             _ => None,
         };
 
-        let (reason, stored) = match self.roster.identify(envelope, starts) {
+        let (reason, last_known_batch) = match self.roster.identify(envelope, starts) {
             Process::Known => return true,
             process @ (Process::New | Process::Started) => {
                 if process == Process::New {
@@ -598,8 +595,8 @@ impl Peers {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
-            // A stale store may not know our process either. It must be able to ask for a
-            // PeerHello, or it would never hear a leader and rejoin.
+            // A node with a stale store may not know our process either. Its refusal asks for our
+            // PeerHello, without which it would never hear a leader and rejoin.
             _ if matches!(message, Message::Refused(_)) => return true,
             Process::NoPeerHello => {
                 out.counters_mut().peer_messages_ignored_no_peer_hello += 1;
@@ -612,11 +609,12 @@ impl Peers {
         };
 
         let cx = &mut Context::new(now, replica.raft(), out);
-        self.refuse(from, envelope, message, reason, stored, cx);
+        self.refuse(from, envelope, message, reason, last_known_batch, cx);
         false
     }
 
-    /// Filters out votes until this node's data is confirmed, and most messages if it is stale.
+    /// Returns `false` for votes until this node's data is confirmed, and for most messages if it
+    /// is stale.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_))
             && !self.has_confirmed_data(now)
@@ -628,8 +626,8 @@ impl Peers {
         self.stale_stores.may_handle(message, out)
     }
 
-    /// Sends a refusal. For a stale store, `stored` is the sender's last known WAL batch, and
-    /// otherwise 0.
+    /// Tells `sender` that its process is refused. `last_known_batch` is 0 unless its store is
+    /// stale.
     ///
     /// Membership and address queries are still answered. The sender may need them, because it
     /// trusts a refusal only from a known member's address.
@@ -639,7 +637,7 @@ impl Peers {
         sender: &Envelope,
         message: &Message,
         reason: Refusal,
-        stored: u64,
+        last_known_batch: u64,
         cx: &mut Context<'_>,
     ) {
         let node = sender.from.node();
@@ -651,12 +649,12 @@ impl Peers {
             Message::MembersQuery(_) => self.send_members(node, cx),
             _ => {}
         }
-        cx.out.send(node, 0, &refusal_for(sender, reason, stored));
+        cx.out
+            .send(node, 0, &refusal_for(sender, reason, last_known_batch));
     }
 
-    /// Handles a sender that isn't a known member at its known address.
-    ///
-    /// It may be a new member, one that has moved, or one that doesn't know it was removed.
+    /// Handles a sender that isn't a known member at its known address. It may be new, have moved,
+    /// or not know that it was removed.
     fn handle_unknown_sender(
         &mut self,
         from: Address,
@@ -674,9 +672,9 @@ impl Peers {
                 }
                 return;
             }
-            // The members we know may all have moved or been replaced. The refusal proves nothing,
-            // but a newer membership would. Ask later, since an immediate query could be refused
-            // again in an endless loop.
+            // The members we know may all have moved or been replaced, so ask the refuser for its
+            // membership. Do so later, since an immediate query could be refused again in an
+            // endless loop.
             Message::Refused(refused) => {
                 if refused.boot_id == self.config.boot_id {
                     self.inquiries.refused_by(node, from);
@@ -775,7 +773,7 @@ impl Peers {
     }
 
     /// Learns a committed membership from another node if it is newer than ours.
-    fn handle_members(&mut self, by: NodeId, reported: &Membership, cx: &mut Context<'_>) {
+    fn handle_members(&mut self, reporter: NodeId, reported: &Membership, cx: &mut Context<'_>) {
         let me = self.config.me;
         // An old membership proves nothing, not even our removal. It may predate our joining, or
         // come from another group that used the same node id.
@@ -785,7 +783,7 @@ impl Peers {
         }
 
         if reported.was_removed(me) {
-            self.leave(by, reported, cx);
+            self.leave(reporter, reported, cx);
         } else if reported.get(me).is_some() {
             self.roster.learn(reported.clone());
         }
@@ -797,7 +795,6 @@ impl Peers {
     }
 }
 
-/// PeerHellos and other periodic work.
 impl Peers {
     /// Runs periodic work. On a leader, `is_silent` identifies unresponsive followers.
     pub(super) fn tick(
@@ -846,7 +843,6 @@ impl Peers {
         }
     }
 
-    /// Asks an unknown node that refused this process for its membership.
     fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
         let interval = self.config.timing.election_min();
         if let Some(refuser) = self.inquiries.take_refuser(now, interval) {
@@ -863,11 +859,11 @@ impl Peers {
 
     /// Periodically sends a PeerHello to each member that hasn't accepted this process yet.
     ///
-    /// Followers exchange no other messages. Without this, one might never learn of another's
-    /// process, and would then accept it after a restart without its state.
+    /// Followers exchange no other messages. A follower that never learned another's process
+    /// couldn't detect that it restarted without its data.
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
-        // A stale store starts voting when its wait ends, so retry quickly until confirmed. A few
-        // lost datagrams must not keep it undetected.
+        // A node votes once its wait for refusals ends, so retry every tick until then. Otherwise a
+        // few lost datagrams could hide a stale store.
         let interval = if self.has_confirmed_data(cx.now) {
             self.config.timing.election_min()
         } else {
@@ -877,8 +873,7 @@ impl Peers {
             return;
         }
 
-        // Include members that aren't in the log yet. A leader among them ignores this process
-        // until it is introduced.
+        // Include members that aren't in the log yet, because one of them may be the leader.
         let members: BTreeSet<MemberId> = self
             .roster
             .listened(cx.raft)
@@ -934,8 +929,8 @@ impl Peers {
                 .is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
-    /// Whether the data loaded at startup, if any, was accepted by all members or has gone
-    /// unchallenged for an election timeout.
+    /// Whether the data loaded at startup, if any, was accepted by all members or not refused
+    /// within an election timeout.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.stale_stores.has_loaded_data()
             || self.peer_hellos.is_complete(
@@ -949,8 +944,8 @@ impl Peers {
         self.stale_stores.proof()
     }
 
-    /// Like [`Self::stale_store`], but a recovery only counts once its batch is `persisted`. A
-    /// crash before that leaves the stale data in its old cluster.
+    /// Like [`Self::stale_store`], but ignores an operator's recovery until its WAL batch is
+    /// `persisted`, because a crash before that would undo it.
     pub(super) fn stale_store_on_disk(&self, persisted: u64) -> Option<StaleStore> {
         self.stale_stores.proof_on_disk(persisted)
     }
@@ -959,8 +954,6 @@ impl Peers {
         self.stale_stores.may_campaign(now)
     }
 
-    /// Returns the members' WAL positions that changed since the last call, for the caller to
-    /// persist.
     pub(super) fn take_storage_updates(&mut self) -> Vec<PeerStorage> {
         self.roster.take_updates()
     }
@@ -976,10 +969,10 @@ impl Peers {
         let updates = self.roster.take_updates();
         replica.store_peer_updates(&updates);
 
-        let stored = replica.promised();
+        let promised_batch = replica.promised();
         let raft = replica.raft();
-        if stored > self.reported_batch && !raft.is_leader() && raft.term() > 0 {
-            self.reported_batch = stored;
+        if promised_batch > self.reported_batch && !raft.is_leader() && raft.term() > 0 {
+            self.reported_batch = promised_batch;
             // The position is in the envelope, so an empty message will do.
             let message = Message::StateHash(StateHash::default());
             out.send_to(Destination::Group, raft.term(), &message);
@@ -987,7 +980,6 @@ impl Peers {
     }
 }
 
-/// Addresses and path MTU.
 impl Peers {
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.moves.handle_address(node, addresses, &mut self.roster);
@@ -997,7 +989,6 @@ impl Peers {
         self.moves.set_host_name(name);
     }
 
-    /// See [`Moves::next_membership`].
     pub(super) fn moved_membership(
         &mut self,
         now: Instant,
@@ -1017,13 +1008,11 @@ impl Peers {
     }
 }
 
-/// Acknowledgement tags. Only nodes can compute them, so a compromised aggregator can't forge a
-/// majority. See docs/internals/protocol/aggregator.md.
+/// Only nodes can compute acknowledgement tags, so a compromised aggregator can't forge a majority.
+/// See docs/internals/protocol/aggregator.md.
 impl Peers {
-    /// Computes the tag for member `id`'s acknowledgement of `matched`, bound to the current term,
-    /// epoch and `arm`.
-    ///
-    /// Returns `None` if the cluster has no keys or the member was never heard from.
+    /// Computes the tag that authenticates member `id`'s acknowledgement of `matched`. Returns
+    /// `None` if the cluster has no keys or the member was never heard from.
     pub(super) fn ack_tag(
         &self,
         id: MemberId,
@@ -1053,13 +1042,12 @@ impl Peers {
 
     /// Verifies that a member really acknowledged the match index that the aggregator reports for
     /// it.
-    pub(super) fn is_genuine(&self, arm: u64, figures: &MemberProgress, raft: &Consensus) -> bool {
+    pub(super) fn is_genuine(&self, arm: u64, progress: &MemberProgress, raft: &Consensus) -> bool {
         self.trusts_aggregator()
-            || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
+            || self.ack_tag(progress.id, arm, progress.matched, raft) == Some(progress.tag)
     }
 }
 
-/// Builds a refusal addressed to the process in `sender`.
 fn refusal_for(sender: &Envelope, reason: Refusal, stored: u64) -> Message {
     Message::Refused(Refused {
         reason,
@@ -1069,13 +1057,10 @@ fn refusal_for(sender: &Envelope, reason: Refusal, stored: u64) -> Message {
     })
 }
 
-/// Returns the size limit for peer messages, which must fit a request, a snapshot chunk or the
-/// settings.
 fn message_max(request_max: usize) -> usize {
-    request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + 4096
+    request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + MESSAGE_OVERHEAD_MAX
 }
 
-/// Whether `packet` is a complete message that needs no reassembly.
 fn is_whole(packet: &[u8]) -> bool {
     Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
 }

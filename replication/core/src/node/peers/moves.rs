@@ -1,9 +1,8 @@
 //! Follows members to new addresses. See docs/internals/protocol/networks.md#members-that-move.
 //!
-//! A member has moved if it sends from an address that isn't in the membership. An attacker could
-//! replay its datagrams from elsewhere, so we trust the new address only once the member has echoed
-//! a challenge from it. The leader then records the address in the log for clients and future
-//! members.
+//! An attacker could replay a member's datagrams from elsewhere, so we trust a new address only
+//! once the member has echoed a challenge from it. The leader then records the address in the log
+//! for clients and future members.
 //!
 //! A silent member is searched for at its *hints*, the addresses that the configuration or DNS
 //! currently gives for it. Host names are kept in the log too, because a configuration omits
@@ -29,13 +28,10 @@ use crate::node::output::{Destination, Outbox};
 /// Challenge bit that marks the retry after a wrong response.
 const SECOND_ATTEMPT: u64 = 1;
 
-/// Tracks changes to the members' addresses and host names.
 #[derive(Debug)]
 pub(super) struct Moves {
     config: Arc<NodeConfig>,
-    /// When to next search for silent members.
     check_at: Instant,
-    /// Rate-limits the warning that a new address is taken by another member.
     conflict: Recurring,
     /// This node's configured or resolved addresses.
     own_addresses: Option<Addresses>,
@@ -90,9 +86,9 @@ impl Moves {
         }
         self.check_at = cx.now + self.config.timing.election_min();
 
-        // An election may need the vote of a member that has moved. We can't leave that to the
-        // leader search, which any leader postpones, even one that just hands over again without
-        // recording addresses.
+        // An election may need the vote of a member that has moved. The leader search isn't enough
+        // to find it, because hearing any leader postpones that search, even if the leader steps
+        // down before recording addresses.
         let is_leaderless = cx.raft.leader().is_none();
         for member in roster.sources().to_vec() {
             let is_missing = match roster.check_move(member) {
@@ -111,8 +107,8 @@ impl Moves {
         self.report_own_move(cx);
     }
 
-    /// Notifies the leader if the membership is out of date for this node. It can't notice by
-    /// itself if only the host name or client address has changed.
+    /// Tells the leader if the membership lists outdated addresses or an outdated host name for
+    /// this node. The leader can't otherwise detect a new host name or client address.
     fn report_own_move(&self, cx: &mut Context<'_>) {
         let membership = cx.raft.membership();
         let is_renamed = membership.names.get(&self.config.me) != self.own_name.as_ref();
@@ -130,18 +126,22 @@ impl Moves {
         }
     }
 
-    /// Challenges `member` at the address `at`. `flags` is 0 or [`SECOND_ATTEMPT`].
+    /// Challenges `member` to prove that it is at `address`. `flags` is 0 or [`SECOND_ATTEMPT`].
     fn send_locate(
         &self,
         member: MemberId,
-        at: Address,
+        address: Address,
         flags: u64,
         roster: &Roster,
         out: &mut Outbox,
     ) {
         let node = member.node();
-        let proof = self.proof(member, at, roster) | flags;
-        out.send_to(Destination::Peer { node, at }, 0, &Message::Locate(proof));
+        let challenge = self.proof(member, address, roster) | flags;
+        out.send_to(
+            Destination::Peer { node, at: address },
+            0,
+            &Message::Locate(challenge),
+        );
     }
 
     /// Challenges a sender at an unknown address. Returns `false` if it can't be a member that has
@@ -177,7 +177,7 @@ impl Moves {
             Some(boot_id) => boot_id == envelope.boot_id,
             None => cluster.is_complete() && envelope.cluster == cluster,
         };
-        if !is_recognized && roster.hints(member).all(|at| at != from) {
+        if !is_recognized && roster.hints(member).all(|hint| hint != from) {
             return false;
         }
 
@@ -202,10 +202,9 @@ impl Moves {
         }
     }
 
-    /// Challenges a silent member at each of its hints.
     pub(super) fn look_for(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
-        for at in roster.hints(member) {
-            self.send_locate(member, at, 0, roster, out);
+        for hint in roster.hints(member) {
+            self.send_locate(member, hint, 0, roster, out);
         }
     }
 
@@ -217,8 +216,8 @@ impl Moves {
         proof: u64,
         cx: &mut Context<'_>,
     ) {
-        let listed = || Some(cx.raft.membership().get(self.config.me)?.addresses);
-        if let Some(addresses) = self.own_addresses.or_else(listed) {
+        let listed_addresses = || Some(cx.raft.membership().get(self.config.me)?.addresses);
+        if let Some(addresses) = self.own_addresses.or_else(listed_addresses) {
             let located = Message::Located(Located {
                 proof,
                 addresses,
@@ -238,12 +237,15 @@ impl Moves {
     ) {
         let Sender { from, envelope, .. } = sender;
         let member = envelope.from;
-        if !roster.listens_to(member, cx.raft) || !located.addresses.all().all(|at| at.is_host()) {
+        let is_plausible = roster.listens_to(member, cx.raft)
+            && located.addresses.all().all(|address| address.is_host());
+        if !is_plausible {
             cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
 
-        if located.proof & !SECOND_ATTEMPT != self.proof(member, from, roster) {
+        let is_correct = located.proof & !SECOND_ATTEMPT == self.proof(member, from, roster);
+        if !is_correct {
             // The member may respond from a different address than we challenged. Retry only once,
             // or Locate and Located could loop forever.
             if located.proof & SECOND_ATTEMPT == 0 {
@@ -252,10 +254,10 @@ impl Moves {
             return;
         }
 
-        if roster
+        let is_other_process = roster
             .boot_id(member)
-            .is_some_and(|known| known != envelope.boot_id)
-        {
+            .is_some_and(|boot_id| boot_id != envelope.boot_id);
+        if is_other_process {
             // A new container may have the member's name but not its state, so it must rejoin.
             guard!("move-by-other-process");
             cx.counters().peer_messages_ignored_other_process += 1;
@@ -282,10 +284,7 @@ impl Moves {
     }
 
     /// Returns a membership with updated addresses or host names for the leader to propose, if any
-    /// changed.
-    ///
-    /// Unless `may_change` is set, the reported names are discarded. Their members will repeat
-    /// them.
+    /// changed. Without `may_change`, reported names are discarded, since members repeat them.
     pub(super) fn next_membership(
         &mut self,
         now: Instant,
@@ -293,36 +292,42 @@ impl Moves {
         roster: &Roster,
         raft: &Consensus,
     ) -> Option<Membership> {
-        let reported = std::mem::take(&mut self.reported_names);
+        let reported_names = std::mem::take(&mut self.reported_names);
         if !may_change {
             return None;
         }
 
-        let own = self
+        let own_addresses = self
             .own_addresses
             .map(|addresses| (self.config.me, addresses));
         let membership = raft.membership();
-        let has_moved = |(id, at): &(MemberId, Addresses)| {
+        let has_moved = |(id, addresses): &(MemberId, Addresses)| {
             membership
                 .get(*id)
-                .is_some_and(|known| known.addresses != *at)
+                .is_some_and(|listed| listed.addresses != *addresses)
         };
-        let moves: Vec<_> = roster.relocated().chain(own).filter(has_moved).collect();
+        let moves: Vec<_> = roster
+            .relocated()
+            .chain(own_addresses)
+            .filter(has_moved)
+            .collect();
         if moves.is_empty() {
-            let names = reported.iter().chain([(&self.config.me, &self.own_name)]);
+            let names = reported_names
+                .iter()
+                .chain([(&self.config.me, &self.own_name)]);
             return membership.with_names(names.map(|(id, name)| (*id, name.as_ref())));
         }
 
         // Members that swapped addresses must change in one entry. If that conflicts, fall back to
         // a single move so it doesn't block the rest.
-        let single = || {
+        let apply_single_move = || {
             moves
                 .iter()
-                .find_map(|one| membership.with_addresses(&[*one]).ok())
+                .find_map(|change| membership.with_addresses(&[*change]).ok())
         };
         let next = membership
             .with_addresses(&moves)
-            .or_else(|error| single().ok_or(error));
+            .or_else(|error| apply_single_move().ok_or(error));
         if let Err(error) = &next
             && self.conflict.occurs(now)
         {
@@ -332,12 +337,12 @@ impl Moves {
         next.ok()
     }
 
-    /// Computes the challenge for `member` at `at`, which no other process can predict.
-    fn proof(&self, member: MemberId, at: Address, roster: &Roster) -> u64 {
+    /// Computes the challenge for `member` at `address`, which no other process can predict.
+    fn proof(&self, member: MemberId, address: Address, roster: &Roster) -> u64 {
         let mut hasher =
             SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
-        hasher.write(&at.to_bytes());
+        hasher.write(&address.to_bytes());
         // Include the current address, so that a late response can't undo a later move.
         let current = roster.address(member.node()).unwrap_or(Address::NONE);
         hasher.write(&current.to_bytes());

@@ -17,13 +17,11 @@ use crate::node::output::{Destination, Outbox};
 /// UDP payload sizes to probe: Ethernet, VXLAN, WireGuard, the IPv6 minimum, and two fallbacks.
 const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 
-/// Interval between rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Rounds a size must fail before it is lowered, to tolerate ordinary packet loss.
 const ROUNDS: usize = 3;
 
-/// Size of a probe without padding.
 const PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
 
 /// Path MTU discovery state. Sizes exclude the seal overhead.
@@ -33,7 +31,6 @@ pub(super) struct PathMtu {
     lengths: Vec<usize>,
     /// Each member's largest answered probe per round (0 if none), newest round first.
     answered: BTreeMap<NodeId, [usize; ROUNDS]>,
-    /// When the next round is due.
     next: Instant,
 }
 
@@ -41,22 +38,22 @@ impl PathMtu {
     /// Sets the largest UDP payload this machine can send, including `seal_len` bytes of overhead.
     pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
-        let proved = if self.lengths.is_empty() {
+        let verified_len = if self.lengths.is_empty() {
             BASE_PACKET_MAX - seal_len
         } else {
             out.packet_max()
         };
 
-        let shorter = LENGTHS.into_iter().filter(|len| *len < limit);
+        let smaller_sizes = LENGTHS.into_iter().filter(|len| *len < limit);
         self.lengths = std::iter::once(limit)
-            .chain(shorter)
+            .chain(smaller_sizes)
             .map(|len| len - seal_len)
             .collect();
-        self.adopt(proved, out);
+        self.adopt(verified_len, out);
     }
 
-    /// If a round is due, sends it and updates the packet size from earlier replies. Returns
-    /// whether it was due.
+    /// Sends a round of probes and updates the packet size from earlier replies. Returns `false` if
+    /// no round is due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
         if self.lengths.is_empty() || now < self.next {
             return false;
@@ -67,28 +64,30 @@ impl PathMtu {
             .retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
 
         // A member that answers nothing is down, which tells us nothing about its path.
-        let longest = self
+        let largest_per_member = self
             .answered
             .values()
             .filter_map(|rounds| rounds.iter().copied().max());
-        let common = longest.filter(|len| *len > 0).min();
+        let common_len = largest_per_member.filter(|len| *len > 0).min();
 
         for node in roster.peers().iter().map(|peer| peer.node()) {
             let Some(at) = roster.address(node) else {
                 continue;
             };
             let rounds = self.answered.entry(node).or_default();
+
             // Skip the sizes below one that already works.
             let floor = rounds[0].min(self.lengths[0]);
             for len in self.lengths.iter().rev().filter(|len| **len >= floor) {
                 let probe = Message::Probe((len - PROBE_LEN) as u16);
                 out.send_whole(Destination::Peer { node, at }, &probe);
             }
+
             rounds.rotate_right(1);
             rounds[0] = 0;
         }
 
-        if let Some(len) = common {
+        if let Some(len) = common_len {
             self.adopt(len, out);
         }
         true

@@ -1,10 +1,9 @@
 //! The PeerHello handshake, by which a new process introduces itself to the other members.
 //!
-//! Only the other members can tell whether a node has voted or acknowledged more than its data
-//! shows. The receiver of a vote or acknowledgement checks that itself, but nobody checks a
-//! follower that commits without a notice, and the aggregator can't detect stale stores. A follower
-//! therefore commits early or acknowledges to the aggregator only once its leader has accepted this
-//! process. See docs/internals/protocol/restart.md.
+//! Only the other members can detect that a node's store is stale. A member checks this for every
+//! vote or acknowledgement it receives, but an early commit sends no message, and the aggregator
+//! can't check. A follower therefore uses either only once its leader has accepted this process.
+//! See docs/internals/protocol/restart.md.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +19,6 @@ pub(super) struct PeerHellos {
     starts: Starts,
     /// When the handshake could begin. `None` until a durable node has persisted its start.
     ready_at: Option<Instant>,
-    /// When to send the next round of PeerHellos.
     due_at: Instant,
     accepted_by: BTreeSet<MemberId>,
     /// Members waiting for a PeerHelloAck, which is sent once their process is persisted.
@@ -62,8 +60,8 @@ impl PeerHellos {
         is_due
     }
 
-    /// Makes the next round due immediately, unless `member` has accepted this process. A member
-    /// that just started may have missed the last one.
+    /// Sends the next round early unless `member` has accepted this process, because a member that
+    /// just started may have missed the last one.
     pub(super) fn hurry_for(&mut self, member: MemberId) {
         if !self.is_accepted_by(member) {
             self.due_at = Instant::ZERO;
@@ -74,7 +72,6 @@ impl PeerHellos {
         self.accepted_by.insert(by);
     }
 
-    /// Restarts the handshake with a member that doesn't know this process.
     pub(super) fn unknown_to(&mut self, member: MemberId) {
         self.accepted_by.remove(&member);
         self.hurry_for(member);

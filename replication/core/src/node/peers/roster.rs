@@ -17,8 +17,8 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
-/// Maximum number of remembered peers that are neither in a known membership nor known to be
-/// removed. It is generous because losing a snapshot makes every past peer unlisted.
+/// Limits the remembered peers that are neither in a known membership nor known to be removed. It
+/// is generous because losing a snapshot puts every past peer in that state.
 pub(super) const UNLISTED_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -46,7 +46,6 @@ pub(super) struct Roster {
     is_outdated: bool,
 }
 
-/// A member's verified move.
 #[derive(Debug)]
 struct Relocated {
     /// The old address, still listed in the membership.
@@ -59,21 +58,17 @@ struct Relocated {
     is_confirmed: bool,
 }
 
-/// The result of [`Roster::check_move`].
 pub(super) struct MoveCheck {
     pub(super) at: Address,
-    /// Whether the member has answered at `at` since the previous check.
     pub(super) is_confirmed: bool,
 }
 
-/// A member that this node no longer listens to, with its last address.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Departed {
     pub(super) member: MemberId,
     pub(super) at: Address,
 }
 
-/// What this node remembers about a member it has heard from.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     /// The boot id in the member's first message.
@@ -100,10 +95,7 @@ pub(super) enum Process {
     /// A process with a different boot id, and so without the member's data.
     Other,
     /// A process whose data directory was rolled back.
-    Outdated {
-        /// The last WAL batch that the member is known to have written.
-        stored: u64,
-    },
+    Outdated { stored: u64 },
 }
 
 impl Roster {
@@ -116,9 +108,9 @@ impl Roster {
         storage: &[PeerStorage],
     ) -> Self {
         let heard = boot_ids.into_iter().map(|(member, boot_id)| {
-            let known = storage.iter().find(|known| known.member == member);
-            let stored = known.map_or(0, |known| known.stored);
-            let process = known.map(|known| known.process);
+            let record = storage.iter().find(|record| record.member == member);
+            let stored = record.map_or(0, |record| record.stored);
+            let process = record.map(|record| record.process);
             let heard = Heard {
                 boot_id,
                 process,
@@ -147,8 +139,8 @@ impl Roster {
         &self.peers
     }
 
-    /// The members to ask for bodies, snapshots and the membership. Those in the log won't do,
-    /// because they may all have left.
+    /// The members to ask for bodies, snapshots and the membership. These come from the newest
+    /// known membership, because those in the log may all have left.
     pub(super) fn sources(&self) -> &[MemberId] {
         &self.sources
     }
@@ -161,7 +153,6 @@ impl Roster {
         &self.addresses
     }
 
-    /// The memberships that this node listens to.
     pub(super) fn listened<'a>(
         &'a self,
         raft: &'a Consensus,
@@ -197,30 +188,35 @@ impl Roster {
     }
 
     /// Records a member's move, and returns whether the address is new.
-    pub(super) fn relocate(&mut self, member: MemberId, at: Address, addresses: Addresses) -> bool {
-        let current = self.address(member.node());
-        let listed = self.relocated.get(&member).map(|known| known.was);
-        let Some(was) = listed.or(current) else {
+    pub(super) fn relocate(
+        &mut self,
+        member: MemberId,
+        address: Address,
+        addresses: Addresses,
+    ) -> bool {
+        let current_address = self.address(member.node());
+        let listed_address = self.relocated.get(&member).map(|moved| moved.was);
+        let Some(old_address) = listed_address.or(current_address) else {
             return false;
         };
 
         let relocated = Relocated {
-            was,
-            at,
+            was: old_address,
+            at: address,
             addresses,
             is_confirmed: true,
         };
         let previous = self.relocated.insert(member, relocated);
-        let is_new = current != Some(at);
+        let is_new = current_address != Some(address);
         self.is_outdated |=
             is_new || previous.is_none_or(|previous| previous.addresses != addresses);
         is_new
     }
 
-    pub(super) fn is_relocated(&self, member: MemberId, at: Address) -> bool {
+    pub(super) fn is_relocated(&self, member: MemberId, address: Address) -> bool {
         self.relocated
             .get(&member)
-            .is_some_and(|relocated| relocated.at == at)
+            .is_some_and(|relocated| relocated.at == address)
     }
 
     pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
@@ -238,7 +234,6 @@ impl Roster {
         })
     }
 
-    /// Returns `membership` with all verified moves applied.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         let mut membership = membership.clone();
         for (id, moved) in &self.relocated {
@@ -252,8 +247,8 @@ impl Roster {
         membership
     }
 
-    pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
-        self.hints.insert(node, at);
+    pub(super) fn set_hints(&mut self, node: NodeId, addresses: Vec<Address>) {
+        self.hints.insert(node, addresses);
     }
 
     /// Returns the addresses to try for `member` besides the current one, including the one it
@@ -268,14 +263,14 @@ impl Roster {
         let previous = self.relocated.get(&member).map(|moved| moved.was);
         configured
             .chain(previous)
-            .filter(move |at| self.address(member.node()) != Some(*at))
+            .filter(move |hint| self.address(member.node()) != Some(*hint))
     }
 
     /// Compares a message's sender with the process on record, and updates the record.
     ///
-    /// A new process is accepted only if its WAL contains the last batch known from the previous
-    /// one. `starts` proves that, and is present only in a PeerHello. Messages may arrive out of
-    /// order.
+    /// A restarted process is accepted only if its WAL contains the last batch known from its
+    /// predecessor. The proof is `starts`, which only a PeerHello carries. Messages may arrive out
+    /// of order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope {
             boot_id,
@@ -283,7 +278,7 @@ impl Roster {
             stored,
             ..
         } = *sender;
-        let heard = match self.heard.entry(sender.from) {
+        let record = match self.heard.entry(sender.from) {
             Entry::Vacant(entry) => {
                 entry.insert(Heard {
                     boot_id,
@@ -295,16 +290,16 @@ impl Roster {
             }
             Entry::Occupied(entry) => entry.into_mut(),
         };
-        if heard.boot_id != boot_id {
+        if record.boot_id != boot_id {
             guard!("peer-with-other-boot-id");
             return Process::Other;
         }
 
-        if let Some(previous) = heard.process
-            && previous != process
-            && heard.stored > 0
+        if let Some(previous_process) = record.process
+            && previous_process != process
+            && record.stored > 0
         {
-            // A process that hasn't persisted its start has no batch that we could record.
+            // Until the new process has persisted its start, it has no batch for us to record.
             let starts = match starts {
                 Some(starts) if stored > 0 => starts,
                 _ => {
@@ -313,20 +308,20 @@ impl Roster {
                 }
             };
             let has_last_batch =
-                starts.has_batch(previous, heard.stored) || mutated!(StaleStoreAccepted);
+                starts.has_batch(previous_process, record.stored) || mutated!(StaleStoreAccepted);
             if !has_last_batch {
                 guard!("peer-with-stale-store");
                 return Process::Outdated {
-                    stored: heard.stored,
+                    stored: record.stored,
                 };
             }
-            heard.stored = 0;
+            record.stored = 0;
         }
 
-        let has_started = heard.stored == 0 && (stored > 0 || heard.process != Some(process));
-        heard.process = Some(process);
-        heard.is_dirty |= stored > heard.stored;
-        heard.stored = heard.stored.max(stored);
+        let has_started = record.stored == 0 && (stored > 0 || record.process != Some(process));
+        record.process = Some(process);
+        record.is_dirty |= stored > record.stored;
+        record.stored = record.stored.max(stored);
         if has_started {
             Process::Started
         } else {
@@ -334,29 +329,26 @@ impl Roster {
         }
     }
 
-    /// Returns the members' WAL positions that changed since the last call.
     pub(super) fn take_updates(&mut self) -> Vec<PeerStorage> {
         let mut updates = Vec::new();
-        for (member, heard) in &mut self.heard {
-            if let Some(process) = heard.process
-                && std::mem::take(&mut heard.is_dirty)
+        for (member, record) in &mut self.heard {
+            if let Some(process) = record.process
+                && std::mem::take(&mut record.is_dirty)
             {
                 updates.push(PeerStorage {
                     member: *member,
                     process,
-                    stored: heard.stored,
+                    stored: record.stored,
                 });
             }
         }
         updates
     }
 
-    /// Records an unsupported format version, and returns whether it is new for `from`.
     pub(super) fn record_foreign_version(&mut self, from: Address, version: u8) -> bool {
         self.foreign_versions.insert(from, version) != Some(version)
     }
 
-    /// Returns the newer of `in_log` and the learned membership.
     pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
         match &self.learned {
             Some(learned) if learned.epoch > in_log.epoch => learned,
@@ -386,53 +378,57 @@ impl Roster {
             Some(learned) if learned.epoch > latest.epoch => learned,
             _ => latest,
         };
-        let others = |membership: &Membership| {
+        let other_members = |membership: &Membership| {
             let members = membership.members.keys().copied();
             members.filter(|member| *member != self.me).collect()
         };
-        self.peers = others(latest);
-        self.sources = others(newest);
+        self.peers = other_members(latest);
+        self.sources = other_members(newest);
 
         // Sort by epoch so that the newest address wins.
-        let mut listened: Vec<&Membership> =
+        let mut memberships: Vec<&Membership> =
             self.learned.iter().chain([committed, latest]).collect();
-        listened.sort_by_key(|membership| membership.epoch);
-        let members = listened.iter().flat_map(|membership| &membership.members);
+        memberships.sort_by_key(|membership| membership.epoch);
+        let members = memberships
+            .iter()
+            .flat_map(|membership| &membership.members);
         let mut addresses: BTreeMap<_, _> = members
             .map(|(id, member)| (id.node(), member.addresses.peers))
             .collect();
 
-        // The membership takes precedence again once it no longer lists the old address.
+        // A verified move overrides the membership only while that still lists the old address.
         self.relocated.retain(|id, moved| {
-            let holder = listened
+            let newest_listing = memberships
                 .iter()
                 .rev()
                 .find_map(|membership| membership.of_node(id.node()));
             let is_recorded = |member: &Member| {
                 member.addresses == moved.addresses && member.addresses.peers == moved.at
             };
-            addresses.get(&id.node()) == Some(&moved.was)
-                && holder.is_some_and(|(holder, member)| holder == *id && !is_recorded(member))
+            let lists_old_address = addresses.get(&id.node()) == Some(&moved.was);
+            lists_old_address
+                && newest_listing
+                    .is_some_and(|(listed_id, member)| listed_id == *id && !is_recorded(member))
         });
         for (id, moved) in &self.relocated {
             addresses.insert(id.node(), moved.at);
         }
 
         let is_listed = |id: MemberId| {
-            listened
+            memberships
                 .iter()
                 .any(|membership| membership.get(id).is_some())
         };
         let departed: Vec<MemberId> = self.heard().filter(|id| !is_listed(*id)).collect();
-        let previous = std::mem::replace(&mut self.addresses, addresses);
+        let old_addresses = std::mem::replace(&mut self.addresses, addresses);
         self.foreign_versions
-            .retain(|at, _| self.addresses.values().any(|address| address == at));
+            .retain(|sender, _| self.addresses.values().any(|address| address == sender));
         self.forget_removed(&departed, committed);
 
         departed
             .into_iter()
             .filter_map(|member| {
-                let at = *previous.get(&member.node())?;
+                let at = *old_addresses.get(&member.node())?;
                 Some(Departed { member, at })
             })
             .collect()
@@ -445,8 +441,8 @@ impl Roster {
     /// Forgetting their processes would let it accept a stale store.
     fn forget_removed(&mut self, departed: &[MemberId], committed: &Membership) {
         let is_removed = |id: &MemberId| {
-            let mut known = self.learned.iter().chain([committed]);
-            known.any(|membership| membership.was_removed(*id))
+            let mut memberships = self.learned.iter().chain([committed]);
+            memberships.any(|membership| membership.was_removed(*id))
         };
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) =
             departed.iter().copied().partition(is_removed);

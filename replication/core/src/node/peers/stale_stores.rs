@@ -6,7 +6,7 @@
 //!
 //! A refused process stays out of elections and stores nothing further. If the others have a
 //! leader, it stops so that the driver can rejoin as a new member. Otherwise it waits for an
-//! operator, because no majority may have complete data and its own may be the newest left.
+//! operator, because its data may be the newest that is left.
 
 use std::time::Duration;
 
@@ -24,7 +24,6 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Ticks that must pass in addition to `TIMEOUT`, so that a clock jump can't trigger the message.
 const TICKS_MIN: u32 = 100;
 
-/// Tracks whether this node's data was rolled back.
 #[derive(Debug)]
 pub(super) struct StaleStores {
     me: MemberId,
@@ -34,7 +33,6 @@ pub(super) struct StaleStores {
     overruled: Option<Overruled>,
 }
 
-/// Evidence that an operator has overruled.
 #[derive(Clone, Copy, Debug)]
 struct Overruled {
     proof: StaleStore,
@@ -42,7 +40,6 @@ struct Overruled {
     batch: u64,
 }
 
-/// Evidence of a rollback, and how long this node has known about it.
 #[derive(Clone, Copy, Debug)]
 struct Outdated {
     proof: StaleStore,
@@ -63,9 +60,14 @@ impl Outdated {
 }
 
 impl StaleStores {
-    /// `loaded` is the last WAL batch on disk, or 0. `known` is evidence from before the restart.
-    pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<StaleStore>) -> Self {
-        let outdated = known.map(|proof| Outdated::new(proof, now));
+    /// `loaded` is the last WAL batch on disk, or 0.
+    pub(super) fn new(
+        now: Instant,
+        me: MemberId,
+        loaded: u64,
+        earlier_evidence: Option<StaleStore>,
+    ) -> Self {
+        let outdated = earlier_evidence.map(|proof| Outdated::new(proof, now));
         Self {
             me,
             loaded,
@@ -114,7 +116,7 @@ impl StaleStores {
         }
     }
 
-    /// Handles a refusal from `by`, who knows that this node once stored the now missing batch
+    /// Marks this node's store as stale, because member `by` knows that it once held WAL batch
     /// `stored`.
     pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
         if self.outdated.is_some() {
@@ -139,8 +141,8 @@ impl StaleStores {
         );
     }
 
-    /// Stops this node because `by` knows a later incarnation. A durable node keeps the evidence,
-    /// so that its next start asks to rejoin.
+    /// Stops this node because member `by` knows a later incarnation of it. A durable node keeps
+    /// the evidence, so that it asks to rejoin at its next start.
     pub(super) fn handle_successor(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
         let proof = StaleStore::Superseded { by };
         if is_durable {
@@ -162,7 +164,8 @@ impl StaleStores {
         });
     }
 
-    /// Overrules the evidence on an operator's decision, which WAL batch `batch` records.
+    /// Discards the evidence because an operator chose to continue from this data. WAL batch
+    /// `batch` records that decision.
     pub(super) fn accept(&mut self, batch: u64) {
         self.overruled = self
             .outdated

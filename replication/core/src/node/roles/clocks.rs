@@ -16,6 +16,9 @@ pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(30);
 /// How far the agreed time may drift from the median clock before the leader corrects it.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
 
+/// Set in an encoded time of day if the sender is ignoring a jump of its system clock.
+const IGNORING_JUMP_BIT: u64 = 1;
+
 /// The local wall clock, with untrusted jumps filtered out.
 #[derive(Debug, Default)]
 pub(crate) struct OwnClock {
@@ -45,17 +48,17 @@ impl OwnClock {
         system: UnixTime,
         agreed: Option<UnixTime>,
     ) {
-        let expected = self.last.map_or(system, |last| {
+        let extrapolated = self.last.map_or(system, |last| {
             last.trusted + uptime.saturating_sub(last.uptime)
         });
-        let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, system));
-        let is_refused = is_far(expected, system) && !is_repair;
+        let matches_cluster = agreed.is_some_and(|agreed| !is_far(agreed, system));
+        let is_refused = is_far(extrapolated, system) && !matches_cluster;
 
         self.store(Sample {
             now,
             uptime,
             system,
-            trusted: if is_refused { expected } else { system },
+            trusted: if is_refused { extrapolated } else { system },
         });
     }
 
@@ -85,10 +88,10 @@ impl OwnClock {
         self.zero + now.since(Instant::ZERO)
     }
 
-    /// Encodes the time of day for an acknowledgement: nanoseconds, with the lowest bit set if a
-    /// jump is being ignored.
+    /// Encodes the time of day for an acknowledgement, in nanoseconds.
     pub(crate) fn encode(&self, now: Instant) -> u64 {
-        self.time(now).as_nanos() & !1 | u64::from(self.refused_s().is_some())
+        let nanos = self.time(now).as_nanos() & !IGNORING_JUMP_BIT;
+        nanos | u64::from(self.refused_s().is_some())
     }
 }
 
@@ -97,7 +100,6 @@ impl OwnClock {
 pub(crate) struct Reading {
     /// The member's time of day at log time zero.
     zero: UnixTime,
-    /// Whether the member is ignoring a jump of its system clock.
     refuses: bool,
 }
 
@@ -105,10 +107,10 @@ impl Reading {
     /// Decodes a value from [`OwnClock::encode`] that arrived at log time `time`.
     pub(crate) fn new(encoded: u64, time: Instant) -> Self {
         // Tick entries store times in 63 bits.
-        let date = UnixTime::from_nanos((encoded & !1).min(i64::MAX as u64));
+        let nanos = (encoded & !IGNORING_JUMP_BIT).min(i64::MAX as u64);
         Self {
-            zero: at_zero(date, time),
-            refuses: encoded & 1 == 1,
+            zero: at_zero(UnixTime::from_nanos(nanos), time),
+            refuses: encoded & IGNORING_JUMP_BIT != 0,
         }
     }
 
@@ -120,7 +122,6 @@ impl Reading {
         }
     }
 
-    /// Whether this clock is within `CLOCK_ERROR_MAX` of the agreed time.
     pub(crate) fn confirms(self, agreed: AgreedClock) -> bool {
         agreed.is_set() && distance(agreed.zero, self.zero) <= CLOCK_ERROR_MAX
     }
@@ -149,7 +150,6 @@ pub(crate) struct Readings {
 }
 
 impl Readings {
-    /// Returns `None` if there are no readings.
     pub(crate) fn new(readings: impl Iterator<Item = Reading>, time: Instant) -> Option<Self> {
         let mut all: Vec<Reading> = readings.collect();
         if all.is_empty() {
@@ -178,27 +178,29 @@ impl Readings {
 
     /// Whether the clocks split into two equal halves more than `CLOCK_JUMP_MAX` apart.
     pub(crate) fn is_tied(&self) -> bool {
-        let [early, late] = self.middle();
-        is_far(early.zero, late.zero)
+        let [lower, upper] = self.middle();
+        is_far(lower.zero, upper.zero)
     }
 
     /// Decides whether to correct the agreed time. No jump is refused if an operator has confirmed
     /// the clocks.
     pub(crate) fn judge(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
-        let current = agreed.at(self.time);
-        let [early, late] = self.middle();
+        let agreed_time = agreed.at(self.time);
+        let [lower, upper] = self.middle();
         if !agreed.is_set() {
-            return Verdict::Correct(early.zero);
+            return Verdict::Correct(lower.zero);
         }
 
-        let is_far_behind = |reading| current.since(self.date(reading)) > CLOCK_JUMP_MAX;
-        let median = if is_far_behind(early) { late } else { early };
-        let refusal = Verdict::Refuse(seconds_ahead(self.date(median), current));
+        let is_far_behind = |reading| agreed_time.since(self.date(reading)) > CLOCK_JUMP_MAX;
+        let median = if is_far_behind(lower) { upper } else { lower };
+        let refusal = Verdict::Refuse(seconds_ahead(self.date(median), agreed_time));
 
         // Log time stops while the cluster is down, so it's normal for clocks to be far ahead. But
         // if a member witnessed the jump, the cluster must have been running.
-        let objects = |reading: &Reading| reading.refuses && !is_far(self.date(*reading), current);
-        let is_disputed = is_far(self.date(median), current) && self.all.iter().any(objects);
+        let has_witnessed_jump =
+            |reading: &Reading| reading.refuses && !is_far(self.date(*reading), agreed_time);
+        let is_disputed =
+            is_far(self.date(median), agreed_time) && self.all.iter().any(has_witnessed_jump);
 
         if is_far_behind(median) {
             if is_confirmed {

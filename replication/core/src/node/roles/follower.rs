@@ -39,14 +39,12 @@ use crate::node::requests::execution::Execution;
 use crate::requests::fetcher::{Missing, timeout_factor};
 use crate::requests::repliers::QUEUE_MIN;
 
-/// Maximum number of log gaps reported again after a heartbeat.
 const GAPS_MAX: usize = 16;
 
-/// Heartbeats without progress after which only the first gap is reported. By then the reports
-/// probably aren't reaching the leader, and each one costs a datagram.
+/// Heartbeats without progress after which only the first gap is reported, because the reports
+/// probably aren't reaching the leader.
 const STALLED_HEARTBEATS: u32 = 16;
 
-/// How often expired Appends are evicted from the buffer.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -56,8 +54,8 @@ pub(crate) struct Follower {
     fingerprint: u64,
     /// Appends waiting for an earlier Append or a body.
     pending: PendingAppends,
-    /// When this node was last lagging, either in its log or in draining its sockets. Requests
-    /// received around then may have been ordered long ago without its knowledge.
+    /// When this node last lagged in its log or in draining its sockets. Requests received around
+    /// then may have been ordered long ago.
     behind: Option<Instant>,
     term: InTerm,
 }
@@ -67,13 +65,10 @@ pub(crate) struct Follower {
 struct InTerm {
     /// When an entry last arrived with a congestion mark, which signals an overloaded leader.
     marked_at: Option<Instant>,
-    /// Acknowledge after the current batch of inputs.
     ack_due: bool,
-    /// The next acknowledgement also answers a heartbeat.
     heartbeat_ack_due: bool,
     /// The unanswered heartbeat arrived by multicast, not just as a unicast copy.
     heard_group: bool,
-    /// Match index at the time of the last heartbeat.
     matched_at_heartbeat: LogIndex,
     /// Highest index received in catch-up Appends since the last acknowledgement, or 0.
     arrived: LogIndex,
@@ -87,17 +82,14 @@ struct InTerm {
     searched_appends: VecDeque<SearchedAppend>,
     /// Sum of `body_bytes` over `searched_appends`.
     searched_bytes: usize,
-    /// When to next evict expired Appends.
     sweep_at: Instant,
     /// Highest commit index announced by a notice in this term.
     notice: LogIndex,
     /// The last AggCommit that couldn't be verified, kept in case it overtook its Append.
     unproved: Option<AggCommit>,
-    /// Highest index that the leader has reported as persisted.
     leader_persisted: LogIndex,
     /// Client replies not yet reported to the leader.
     unreported: usize,
-    /// When the oldest unreported reply was sent.
     unreported_since: Option<Instant>,
     ids_forwarded_at: Option<Instant>,
     appended_at: Option<Instant>,
@@ -106,7 +98,6 @@ struct InTerm {
     last_aggregated: AggregatedAck,
 }
 
-/// Tracks how long the log has been stuck at a gap.
 #[derive(PartialEq, Debug, Default)]
 struct Stall {
     last_index: LogIndex,
@@ -114,7 +105,6 @@ struct Stall {
     reports: u32,
 }
 
-/// A pending Append that has been searched for missing bodies.
 #[derive(PartialEq, Debug)]
 struct SearchedAppend {
     last: LogIndex,
@@ -129,18 +119,15 @@ struct AggregatedAck {
     applied: LogIndex,
 }
 
-/// State carried from [`Follower::prepare`] to [`Follower::appended`].
 #[derive(Debug)]
 pub(crate) struct PreparedAppend {
     /// Inline bodies that were new to this node.
     inline: Vec<Digest>,
-    /// The leader's persisted index.
     persisted: LogIndex,
     /// The new arm id, or `None` if the Append is a late duplicate and shouldn't change it.
     arm: Option<u64>,
 }
 
-/// Appends.
 impl Follower {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
@@ -174,8 +161,8 @@ impl Follower {
         self.term.searched_appends.clear();
     }
 
-    /// Counts an Append and rejects it if its entries are from a later term than its sender's,
-    /// which the `raft` crate doesn't check.
+    /// Returns `false` if an Append's entries are from a later term than its sender's, which the
+    /// `raft` crate doesn't check.
     pub(crate) fn admits(term: Term, append: &Append, out: &mut Outbox) -> bool {
         out.counters_mut().appends_received += 1;
 
@@ -192,12 +179,12 @@ impl Follower {
         !self.pending.is_empty()
     }
 
-    /// Removes and returns a pending Append that is now contiguous with the log.
     pub(crate) fn take_ready(&mut self, raft: &Consensus) -> Option<Append> {
         self.pending.take_ready(raft.term(), raft.log().last())
     }
 
-    /// Schedules an acknowledgement for the receipt of a catch-up Append, unless the log is full.
+    /// Schedules an acknowledgement that reports the arrival of a catch-up Append, unless the log
+    /// is full.
     pub(crate) fn record_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
         if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
             self.term.arrived = self.term.arrived.max(append.last());
@@ -249,26 +236,26 @@ impl Follower {
     fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
         let log = cx.raft.log();
         let limits = &self.config.limits;
-        let term = &mut self.term;
+        let state = &mut self.term;
 
-        while let Some(oldest) = term.searched_appends.front()
+        while let Some(oldest) = state.searched_appends.front()
             && oldest.last <= log.last()
         {
-            term.searched_bytes -= oldest.body_bytes;
-            term.searched_appends.pop_front();
+            state.searched_bytes -= oldest.body_bytes;
+            state.searched_appends.pop_front();
         }
 
-        let mut searched = term.searched.max(log.last());
-        while let Some(append) = self.pending.following(searched) {
-            if bodies.missing() + append.entries.0.len() > limits.fetch.wanted_max
-                || term.searched_bytes >= limits.unordered.bytes_max / 4
-            {
+        let mut searched_up_to = state.searched.max(log.last());
+        while let Some(append) = self.pending.following(searched_up_to) {
+            let exceeds_fetch_limit =
+                bodies.missing() + append.entries.0.len() > limits.fetch.wanted_max;
+            if exceeds_fetch_limit || state.searched_bytes >= limits.unordered.bytes_max / 4 {
                 break;
             }
 
             let mut body_bytes = 0;
             for (item, index) in append.entries.0.iter().zip(append.prev + 1..) {
-                if index <= searched || item.body.is_some() || !item.entry.needs_body() {
+                if index <= searched_up_to || item.body.is_some() || !item.entry.needs_body() {
                     continue;
                 }
 
@@ -281,28 +268,26 @@ impl Follower {
                 }
             }
 
-            searched = append.last();
-            term.searched_appends.push_back(SearchedAppend {
-                last: searched,
+            searched_up_to = append.last();
+            state.searched_appends.push_back(SearchedAppend {
+                last: searched_up_to,
                 body_bytes,
             });
-            term.searched_bytes += body_bytes;
+            state.searched_bytes += body_bytes;
         }
-        term.searched = searched;
+        state.searched = searched_up_to;
     }
 
-    /// Whether entries arrived within the last tick, which makes more likely.
+    /// Whether another Append is likely soon, because entries arrived within the last tick.
     pub(crate) fn expects_append(&self, now: Instant) -> bool {
         self.term
             .appended_at
             .is_some_and(|at| now.since(at) < self.config.timing.tick)
     }
 
-    /// Returns the longest prefix of `append` whose bodies are all available, if Raft can append
-    /// anything now.
-    ///
-    /// The remaining entries are buffered while their bodies are fetched. If the log `is_full`,
-    /// only the entries allowed by [`accepted_when_full`] are considered.
+    /// Returns the longest prefix of `append` whose bodies are all available, or `None` if Raft
+    /// can't append anything yet. The remaining entries are buffered while their bodies are
+    /// fetched.
     pub(crate) fn prepare(
         &mut self,
         mut append: Append,
@@ -314,14 +299,14 @@ impl Follower {
         let raft = cx.raft;
 
         if !append.entries.0.is_empty() && is_full {
-            let count = accepted_when_full(&append, raft.log());
-            if count < append.entries.0.len() {
+            let accepted = accepted_when_full(&append, raft.log());
+            if accepted < append.entries.0.len() {
                 cx.counters().appends_dropped_log_full += 1;
             }
-            if count == 0 {
+            if accepted == 0 {
                 return None;
             }
-            append.entries.0.truncate(count);
+            append.entries.0.truncate(accepted);
         }
 
         if append.prev > raft.log().last() {
@@ -332,7 +317,7 @@ impl Follower {
         }
 
         let mut append = self.before_own_removal(after_commit(append, raft));
-        let inline: Vec<Digest> = append
+        let inline_bodies: Vec<Digest> = append
             .entries
             .0
             .iter()
@@ -351,7 +336,7 @@ impl Follower {
             self.await_bodies(&append, available, bodies, cx);
             if available == 0 {
                 // The pending Append keeps its own copies of these.
-                for identity in &inline {
+                for identity in &inline_bodies {
                     bodies.discard(identity);
                 }
                 return None;
@@ -371,7 +356,7 @@ impl Follower {
         // A late copy of an armed Append says nothing about whether later ones are armed.
         let is_late_armed = append.arm != 0 && append.last() < raft.log().last();
         let prepared = PreparedAppend {
-            inline,
+            inline: inline_bodies,
             persisted: append.persisted,
             arm: if is_late_armed {
                 None
@@ -399,12 +384,13 @@ impl Follower {
             .map(|(item, index)| Missing::from_entry(&item.entry.request, index))
             .collect();
 
-        // If this body expired or its fetch was abandoned since the last search, others probably
-        // did too. Search again, or we'd fetch just one body per round trip after an overload.
-        let is_unforeseen = missing
+        // If the first missing body isn't being fetched, it expired or was abandoned since the last
+        // search, and others probably were too. Search again, or we'd fetch only one body per round
+        // trip.
+        let is_not_being_fetched = missing
             .first()
             .is_some_and(|first| !bodies.is_fetching(&first.identity()));
-        if is_unforeseen && prev < self.term.searched {
+        if is_not_being_fetched && prev < self.term.searched {
             self.forget_search();
         }
 
@@ -442,6 +428,7 @@ impl Follower {
         }
         self.commit_early(replica, peers, out);
 
+        // The new entries may prove an AggCommit that overtook them.
         let mut commit = 0;
         if let Some(agg_commit) = &self.term.unproved
             && self.is_proved(agg_commit, replica.raft(), peers)
@@ -457,7 +444,7 @@ impl Follower {
     /// The remaining voters may need this node's vote until that entry commits. Storing it would
     /// make this node's log longer than theirs, so it would refuse to vote for them.
     fn before_own_removal(&self, mut append: Append) -> Append {
-        let removes = |item: &AppendEntry| {
+        let removes_this_node = |item: &AppendEntry| {
             item.entry.kind == EntryKind::Membership
                 && item
                     .body
@@ -466,32 +453,31 @@ impl Follower {
                     .is_some_and(|next| next.was_removed(self.config.me))
         };
 
-        if let Some(at) = append.entries.0.iter().position(removes) {
+        if let Some(position) = append.entries.0.iter().position(removes_this_node) {
             guard!("append-of-own-removal");
-            append.entries.0.truncate(at);
+            append.entries.0.truncate(position);
         }
         append
     }
 
-    /// Whether the log is full of committed entries that a slow service hasn't executed yet.
+    /// Whether the log is full of committed entries that a slow service hasn't executed yet, so
+    /// that Appends must be refused. See
+    /// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
     ///
-    /// The node then refuses Appends, which the leader retransmits later, and isn't chosen as a
-    /// replier. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
-    ///
-    /// Uncommitted entries don't count: the leader already bounds them, and it takes further
-    /// Appends to learn that they have committed.
+    /// Uncommitted entries don't count, because the leader bounds them and it takes further Appends
+    /// to commit them.
     pub(crate) fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
         let log = raft.log();
         let limits = &self.config.limits;
 
         // Entries covered by a snapshot are never executed here.
-        let covered = execution.installing().unwrap_or(0);
-        let backlog = raft.commit() - execution.applied().max(covered);
+        let snapshot_index = execution.installing().unwrap_or(0);
+        let backlog = raft.commit() - execution.applied().max(snapshot_index);
         let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
         let mut bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
 
-        // After a panic, the decision to skip the entry is ordered behind the leader's entire
-        // window. See docs/internals/protocol/divergence.md#panics.
+        // After a panic, the decision to skip the entry comes after the leader's entire window, so
+        // all of that must fit. See docs/internals/protocol/divergence.md#panics.
         if execution.halted().is_none() {
             bytes_max = bytes_max.min(limits.backlog_bytes_max);
         }
@@ -553,7 +539,6 @@ impl Follower {
     }
 }
 
-/// Heartbeats and commit notices.
 impl Follower {
     /// Whether a heartbeat needs an answer. An optional one doesn't if this node is up to date and
     /// has acknowledged entries since the previous heartbeat.
@@ -563,10 +548,10 @@ impl Follower {
         self.term.matched_at_heartbeat = matched;
 
         let is_up_to_date = raft.verified() >= heartbeat.commit && self.pending.is_empty();
-        !(heartbeat.is_optional && has_acknowledged && is_up_to_date)
+        let can_skip = heartbeat.is_optional && has_acknowledged && is_up_to_date;
+        !can_skip
     }
 
-    /// Handles a heartbeat from the current leader.
     pub(crate) fn handle_heartbeat(
         &mut self,
         now: Instant,
@@ -605,9 +590,7 @@ impl Follower {
     }
 
     /// Commits up to the highest index announced in this term, as far as the log is known to match
-    /// the leader's.
-    ///
-    /// The rest commits when the missing entries arrive. See
+    /// the leader's. See
     /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
     pub(crate) fn apply_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term.notice = self.term.notice.max(commit);
@@ -650,10 +633,8 @@ impl Follower {
         }
     }
 
-    /// Handles a commit index announced by the aggregator.
-    ///
-    /// It is ignored during joint consensus or if the term or epoch differs, and kept for later if
-    /// it can't be verified yet.
+    /// Commits up to the index announced by the aggregator, or keeps the message until it can be
+    /// verified.
     pub(crate) fn handle_agg_commit(
         &mut self,
         term: Term,
@@ -687,10 +668,8 @@ impl Follower {
         }
     }
 
-    /// Whether the aggregator's commit index can be trusted.
-    ///
-    /// Authentication tags must prove that a majority stored it in the current term, unless the
-    /// cluster has no keys or the index is already committed.
+    /// Whether the aggregator's commit index can be trusted. With keys, tags must prove that a
+    /// majority stored it in the current term.
     fn is_proved(&self, agg_commit: &AggCommit, raft: &Consensus, peers: &Peers) -> bool {
         let commit = agg_commit.commit;
         if peers.trusts_aggregator() || commit <= raft.commit() {
@@ -715,12 +694,12 @@ impl Follower {
             }
 
             let mut members = agg_commit.members.iter();
-            let Some(figures) =
-                members.find(|figures| figures.id == id && figures.matched >= commit)
+            let Some(progress) =
+                members.find(|progress| progress.id == id && progress.matched >= commit)
             else {
                 return false;
             };
-            let is_genuine = peers.is_genuine(agg_commit.arm, figures, raft);
+            let is_genuine = peers.is_genuine(agg_commit.arm, progress, raft);
             !guard!("agg-notice-forged-figures", !is_genuine)
         };
         let has_quorum = raft.membership().is_quorum(has_stored);
@@ -728,13 +707,11 @@ impl Follower {
     }
 }
 
-/// Acknowledgements and ForwardIds.
 impl Follower {
     pub(crate) fn schedule_ack(&mut self) {
         self.term.ack_due = true;
     }
 
-    /// Schedules an acknowledgement that also answers a heartbeat.
     pub(crate) fn schedule_heartbeat_ack(&mut self) {
         self.term.ack_due = true;
         self.term.heartbeat_ack_due = true;
@@ -742,42 +719,40 @@ impl Follower {
 
     /// Records that `count` more replies were sent to clients.
     ///
-    /// The leader bounds each replier's queue and learns of replies only from acknowledgements, so
-    /// one is due as soon as a quarter of the smallest bound is unreported. Smaller counts are
-    /// reported after a delay, to avoid doubling the traffic.
+    /// The leader bounds each replier's queue, so an acknowledgement is due once a quarter of the
+    /// smallest bound is unreported. Smaller counts are reported after a delay, to avoid doubling
+    /// the traffic.
     pub(crate) fn record_replies(&mut self, now: Instant, count: usize) {
-        let term = &mut self.term;
-        term.unreported += count;
-        if term.unreported > 0 {
-            term.unreported_since.get_or_insert(now);
+        let state = &mut self.term;
+        state.unreported += count;
+        if state.unreported > 0 {
+            state.unreported_since.get_or_insert(now);
         }
         self.term.ack_due |= self.would_report(std::iter::empty());
     }
 
-    /// Whether an acknowledgement would be due immediately after sending `further` replies.
-    pub(crate) fn would_report(&self, further: impl Iterator<Item = usize>) -> bool {
+    /// Whether an acknowledgement would be due immediately after sending `more_replies` replies.
+    pub(crate) fn would_report(&self, more_replies: impl Iterator<Item = usize>) -> bool {
         let smallest_queue = self.config.limits.replier_queue_max.min(QUEUE_MIN);
         let threshold = smallest_queue.div_ceil(4);
-        self.term.unreported + further.take(threshold).sum::<usize>() >= threshold
+        self.term.unreported + more_replies.take(threshold).sum::<usize>() >= threshold
     }
 
-    /// Deadline for reporting the unreported replies, if any.
     pub(crate) fn report_at(&self) -> Option<Instant> {
         self.term
             .unreported_since
             .map(|since| since + self.config.timing.applied_report)
     }
 
-    /// Cancels all pending acknowledgements and gap reports.
     pub(crate) fn cancel_reports(&mut self) {
-        let term = &mut self.term;
-        term.ack_due = false;
-        term.heartbeat_ack_due = false;
-        term.heard_group = false;
-        term.unreported = 0;
-        term.unreported_since = None;
-        term.new_gaps_due = false;
-        term.all_gaps_due = false;
+        let state = &mut self.term;
+        state.ack_due = false;
+        state.heartbeat_ack_due = false;
+        state.heard_group = false;
+        state.unreported = 0;
+        state.unreported_since = None;
+        state.new_gaps_due = false;
+        state.all_gaps_due = false;
     }
 
     /// If an acknowledgement is due, returns the log gaps (possibly none) to report with it.
@@ -801,7 +776,7 @@ impl Follower {
         Some(gaps)
     }
 
-    /// Sends `ack`, followed by one rejection for each of the `gaps`.
+    /// Sends `ack` to the leader or the aggregator, followed by one rejection per gap.
     pub(crate) fn acknowledge(
         &mut self,
         ack: AppendAck,
@@ -837,10 +812,8 @@ impl Follower {
         }
     }
 
-    /// Returns the gaps that are due to be reported.
-    ///
-    /// They are computed only after the batch, since a later Append in it may have filled them, and
-    /// the leader would treat that Append as lost.
+    /// Returns the gaps that are due to be reported. Call this only after a batch of inputs, since
+    /// a later Append in the batch may fill a gap.
     fn due_gaps(&mut self, now: Instant, raft: &Consensus) -> Vec<Reject> {
         let are_new_due = std::mem::take(&mut self.term.new_gaps_due);
         let are_all_due = std::mem::take(&mut self.term.all_gaps_due);
@@ -852,7 +825,7 @@ impl Follower {
 
         let term = raft.term();
         let last_index = raft.log().last();
-        let end = (last_index, raft.log().term_at(last_index).unwrap_or(0));
+        let log_end = (last_index, raft.log().term_at(last_index).unwrap_or(0));
         let mut gaps = Vec::new();
 
         if are_all_due {
@@ -864,18 +837,22 @@ impl Follower {
             }
             stall.reports = stall.reports.saturating_add(1);
 
-            let count = if stall.reports > STALLED_HEARTBEATS {
+            let gaps_max = if stall.reports > STALLED_HEARTBEATS {
                 1
             } else {
                 GAPS_MAX
             };
-            gaps.extend(self.pending.gaps(now, term, end).take(count));
+            gaps.extend(self.pending.gaps(now, term, log_end).take(gaps_max));
         }
 
         if are_new_due {
-            let listed = gaps.last().map_or(0, |gap| gap.index);
-            let new_gaps = self.pending.take_new_gaps(now, term, end);
-            gaps.extend(new_gaps.into_iter().filter(|gap| gap.index > listed));
+            let last_listed_index = gaps.last().map_or(0, |gap| gap.index);
+            let new_gaps = self.pending.take_new_gaps(now, term, log_end);
+            gaps.extend(
+                new_gaps
+                    .into_iter()
+                    .filter(|gap| gap.index > last_listed_index),
+            );
         }
 
         gaps
@@ -943,9 +920,8 @@ impl Follower {
         }
     }
 
-    /// Sends `ack` to the aggregator if it is armed, and returns whether it was sent.
-    ///
-    /// `is_direct` means that the leader receives `ack` as well.
+    /// Sends `ack` to the aggregator if it is armed, and returns whether it was sent. `is_direct`
+    /// means that the leader receives `ack` too.
     fn acknowledge_via_aggregator(
         &mut self,
         ack: &AppendAck,
@@ -1012,7 +988,6 @@ impl Follower {
             .is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
 
-    /// Marks this follower as lagging if its log ends far before the leader's.
     fn check_lag(&mut self, now: Instant, leader_last: LogIndex, raft: &Consensus) {
         // The leader recognizes duplicates among at least twice this many of its newest entries.
         let lag_max = self.config.limits.retention.requests_min as u64 / 2;
@@ -1021,13 +996,13 @@ impl Follower {
         }
     }
 
-    /// Handles the leader's notice that it has compacted its log up to `min`. Returns whether this
-    /// follower needs a snapshot.
+    /// Handles the leader's notice that it has compacted its log up to `compacted_up_to`. Returns
+    /// whether this follower needs a snapshot.
     pub(crate) fn handle_behind(
         &mut self,
         from: MemberId,
         term: Term,
-        min: LogIndex,
+        compacted_up_to: LogIndex,
         replica: &Replica,
         cx: &mut Context<'_>,
     ) -> bool {
@@ -1037,7 +1012,7 @@ impl Follower {
             return false;
         }
 
-        if raft.commit() >= min {
+        if raft.commit() >= compacted_up_to {
             if let Some((leader, installed)) = Self::installed(raft)
                 && !guard!("installed-before-term-persisted", !replica.is_term_safe())
             {
@@ -1051,8 +1026,8 @@ impl Follower {
         true
     }
 
-    /// Builds an Installed message for the commit index, along with the leader to send it to.
-    /// Returns `None` if there is no leader or the index isn't persisted.
+    /// Builds an Installed message for the commit index, and returns it with its recipient. Returns
+    /// `None` if there is no leader or the index isn't persisted.
     pub(crate) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
         let leader = raft.other_leader()?;
@@ -1065,17 +1040,6 @@ impl Follower {
     }
 
     /// Reports requests that have waited too long for a log entry, in case the leader missed them.
-    ///
-    /// Requests received while lagging are left out, as are bodies fetched for entries that a
-    /// snapshot has since replaced. Their entries may be too old for the leader to detect the
-    /// duplicate.
-    ///
-    /// Nothing is reported while the leader signals overload, and requests from that period are
-    /// reported later only if their clients retransmit them.
-    ///
-    /// A request that the leader fetches but then refuses or answers from its reply cache never
-    /// gets an entry, and so stays buffered here. It must not be reported again, because each
-    /// report makes the leader fetch the whole body.
     pub(crate) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let Some(leader) = cx.raft.leader() else {
             return;
@@ -1083,10 +1047,14 @@ impl Follower {
 
         let now = cx.now;
         let delay = self.config.timing.forward_ids_after;
-        let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + delay);
+        let is_after_overload = |at| {
+            self.term
+                .marked_at
+                .is_none_or(|marked_at| at > marked_at + delay)
+        };
         let is_too_soon = |forwarded_at| now.since(forwarded_at) < delay;
         if !self.config.mode.is_spread()
-            || !is_after_marks(now)
+            || !is_after_overload(now)
             || self.term.ids_forwarded_at.is_some_and(is_too_soon)
         {
             return;
@@ -1094,20 +1062,26 @@ impl Follower {
 
         // Once a request is too old to be ordered, a retransmission replaces it and restarts the
         // wait.
-        let wait = |len| (delay * timeout_factor(len)).min(self.config.timing.order_age_max / 2);
-        let was_lagging = |at| self.behind.is_some_and(|behind| at <= behind + delay);
+        let delay_for_len =
+            |len| (delay * timeout_factor(len)).min(self.config.timing.order_age_max / 2);
+        let was_lagging = |at| self.behind.is_some_and(|lagged_at| at <= lagged_at + delay);
         let identities: Vec<_> = bodies
             .unordered()
             .in_arrival_order()
-            .take_while(|waiting| now.since(waiting.at) >= delay)
-            .filter(|waiting| now.since(waiting.at) >= wait(waiting.body.len()))
-            .filter(|waiting| !guard!("forward-id-of-ordered", waiting.is_ordered))
-            .filter(|waiting| now < waiting.arrival.deadline)
-            .filter(|waiting| !waiting.is_delivered(cx.raft.term()))
-            .filter(|waiting| !guard!("forward-id-from-lag", was_lagging(waiting.at)))
-            .filter(|waiting| waiting.is_retransmitted || is_after_marks(waiting.at))
+            .take_while(|request| now.since(request.at) >= delay)
+            .filter(|request| now.since(request.at) >= delay_for_len(request.body.len()))
+            // A body fetched for an entry that a snapshot replaced may be too old for the leader to
+            // detect as a duplicate.
+            .filter(|request| !guard!("forward-id-of-ordered", request.is_ordered))
+            .filter(|request| now < request.arrival.deadline)
+            // The leader may have refused it or answered from its cache. Another report would make
+            // it fetch the body again.
+            .filter(|request| !request.is_delivered(cx.raft.term()))
+            // Requests received while lagging may also have been ordered long ago.
+            .filter(|request| !guard!("forward-id-from-lag", was_lagging(request.at)))
+            .filter(|request| request.is_retransmitted || is_after_overload(request.at))
             .take(crate::message::ITEMS_MAX)
-            .map(|waiting| waiting.head.identity)
+            .map(|request| request.head.identity)
             .collect();
 
         if identities.is_empty() {
@@ -1135,15 +1109,15 @@ fn has_body(item: &AppendEntry, index: LogIndex, raft: &Consensus, bodies: &Bodi
 
 /// Number of leading entries of `append` to accept even though the log is full.
 ///
-/// After a service panic, execution may block until a decision to skip the entry commits, and the
-/// log fills up in the meantime. Committing that decision takes only settings entries, membership
-/// entries and the first entry of a term, so these rare entries are exempt from the limit.
+/// After a service panic, the log may fill up before the decision to skip the entry commits. That
+/// decision needs only settings entries, membership entries and the first entry of a term, so these
+/// are exempt from the limit.
 fn accepted_when_full(append: &Append, log: &Log) -> usize {
     if append.prev > log.last() {
         return 0;
     }
 
-    let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
+    let is_exempt = |(item, index): &(&AppendEntry, LogIndex)| {
         let starts_term = *index == append.prev + 1 && append.prev_term != append.entries_term;
         let is_change = matches!(item.entry.kind, EntryKind::Settings | EntryKind::Membership);
         *index <= log.last() || starts_term || is_change
@@ -1153,7 +1127,7 @@ fn accepted_when_full(append: &Append, log: &Log) -> usize {
         .0
         .iter()
         .zip(append.prev + 1..)
-        .take_while(is_needed)
+        .take_while(is_exempt)
         .count()
 }
 
@@ -1194,7 +1168,6 @@ fn store_inline_body(
     Some(head.identity)
 }
 
-/// Returns `append` without its first `skip` entries.
 fn rest_of(append: &Append, skip: usize) -> Append {
     Append {
         prev: append.prev + skip as u64,

@@ -44,7 +44,7 @@ use crate::service::{AgreedClock, SessionEnd, UnixTime};
 const COLLECT_FOR: Duration = Duration::from_millis(10);
 
 /// How long session updates wait before they are ordered despite full replier queues. The delay
-/// keeps such entries from quickly filling the window.
+/// keeps them from filling the window.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Limit on the session updates that a follower remembers to detect retransmissions. All are
@@ -63,20 +63,17 @@ const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 /// persisted only by writing an entry.
 const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
 
-/// Maximum interval between entries in a durable cluster with an open session, and so how long a
-/// restart can delay an expiry. It is long because sessions outlast most idle periods, and a late
-/// expiry is cheap.
+/// The same with an open session. It is long because sessions outlast most idle periods, and a late
+/// expiry after a restart is cheap.
 const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
 /// How often clients with unacknowledged events are probed, so that they notice losses.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
 
-/// Tracks log time and the time of day, and collects the contents of tick entries.
 #[derive(Debug)]
 pub(crate) struct Timekeeper {
     config: Arc<NodeConfig>,
     own: OwnClock,
-    /// End of the period covered by an operator's confirmation of the clocks.
     confirmed_until: Instant,
     heard: Option<LeaderTime>,
     apply_report: ApplyReport,
@@ -91,7 +88,6 @@ pub(crate) struct Timekeeper {
     /// real clock in this term.
     is_checked: bool,
     correction: Option<Correction>,
-    /// Since when the leader has been refusing the median clock.
     refusing_since: Option<Instant>,
     /// Seconds by which the refused median is ahead, once the refusal has lasted
     /// `READINGS_TIMEOUT`.
@@ -107,7 +103,6 @@ pub(crate) struct Timekeeper {
     probe_all_after: Option<LogIndex>,
 }
 
-/// The last log time reported by a leader.
 #[derive(Clone, Copy, Debug)]
 struct LeaderTime {
     term: Term,
@@ -115,7 +110,6 @@ struct LeaderTime {
     received_at: Instant,
 }
 
-/// A change to the agreed clock that has yet to be proposed.
 #[derive(Clone, Copy, Debug)]
 struct Correction {
     /// The new time of day at log time zero.
@@ -180,17 +174,17 @@ impl Waiting {
             self.turns.push(update.key, session);
         }
 
-        let waiting = self.updates.entry(session).or_insert(update);
+        let queued = self.updates.entry(session).or_insert(update);
         // Copies forwarded by followers arrive later, and behind NAT we may not be able to reach
         // their source address. See docs/internals/protocol/networks.md#clients-behind-nat.
-        let address = if waiting.rid == update.rid {
-            waiting.address
+        let address = if queued.rid == update.rid {
+            queued.address
         } else {
             update.address
         };
-        *waiting = SessionUpdate {
-            acknowledged: waiting.acknowledged.max(update.acknowledged),
-            end: waiting.end.or(update.end),
+        *queued = SessionUpdate {
+            acknowledged: queued.acknowledged.max(update.acknowledged),
+            end: queued.end.or(update.end),
             address,
             ..update
         };
@@ -221,7 +215,6 @@ impl Waiting {
     }
 }
 
-/// Log time and role changes.
 impl Timekeeper {
     /// The conversion from log time to the time of day, as of the last applied entry.
     pub(crate) fn agreed_clock(&self) -> AgreedClock {
@@ -251,7 +244,6 @@ impl Timekeeper {
         }
     }
 
-    /// Records the log time reported by the leader of `term`.
     pub(crate) fn record_leader_time(&mut self, now: Instant, term: Term, time: Instant) {
         self.heard = Some(LeaderTime {
             term,
@@ -280,10 +272,10 @@ impl Timekeeper {
         };
         // The applier reports the clock after executing entries, but not after installing a
         // snapshot.
-        let after_snapshot = if log.first() > 1 { log.first() } else { 0 };
+        let first_after_snapshot = if log.first() > 1 { log.first() } else { 0 };
         self.agreed_from = (log.first().max(applied + 1)..last)
             .rfind(is_tick_entry)
-            .unwrap_or(after_snapshot);
+            .unwrap_or(first_after_snapshot);
 
         // Ignore a heartbeat from an older term, as a later leader may have continued from an
         // earlier time.
@@ -297,9 +289,8 @@ impl Timekeeper {
         extrapolated.max(log.time_at(last))
     }
 
-    /// Clears the leader's state. `time` is its final log time.
-    pub(crate) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
-        self.record_leader_time(now, term, time);
+    pub(crate) fn step_down(&mut self, now: Instant, term: Term, log_time: Instant) {
+        self.record_leader_time(now, term, log_time);
         self.waiting = Waiting::default();
         self.wake = None;
         self.refusing_since = None;
@@ -325,7 +316,6 @@ impl Timekeeper {
             && self.waiting.since.is_none()
     }
 
-    /// When the next tick entry is due.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
         self.wake
     }
@@ -364,7 +354,6 @@ impl Timekeeper {
     }
 }
 
-/// Time of day.
 impl Timekeeper {
     /// Records a reading of the system clock, and logs when a jump starts or stops being ignored.
     pub(crate) fn set_time_of_day(
@@ -375,12 +364,12 @@ impl Timekeeper {
         leader: Option<&Leader>,
         out: &mut Outbox,
     ) {
-        let before = self.own.refused_s();
+        let previous_jump = self.own.refused_s();
         let agreed = self.agreed_time(now, leader);
         self.own.read(now, uptime, time, agreed);
 
         let node = self.config.me.node();
-        match (before, self.own.refused_s()) {
+        match (previous_jump, self.own.refused_s()) {
             (None, Some(seconds)) => {
                 out.counters_mut().clock_jumps_refused += 1;
                 tracing::warn!(
@@ -404,7 +393,6 @@ impl Timekeeper {
         self.confirmed_until = now + CONFIRMED_FOR;
     }
 
-    /// This node's time of day, encoded for an acknowledgement.
     pub(crate) fn encoded_clock(&self, now: Instant) -> u64 {
         self.own.encode(now)
     }
@@ -464,9 +452,8 @@ impl Timekeeper {
         let agreed = self.agreed();
         let Some(readings) = self.readings(now, leader, raft) else {
             // Our own clock is enough, so that a failover doesn't have to wait for the others.
-            self.is_checked |= self
-                .reading(now, self.config.me, leader)
-                .is_some_and(|own| own.confirms(agreed));
+            let own_reading = self.reading(now, self.config.me, leader);
+            self.is_checked |= own_reading.is_some_and(|reading| reading.confirms(agreed));
             return None;
         };
 
@@ -511,7 +498,7 @@ impl Timekeeper {
     /// The current agreed time of day. Returns `None` until it has been set and the log time is
     /// known.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
-        let time = match leader {
+        let log_time = match leader {
             Some(leader) => leader.time(now),
             None => {
                 let heard = self.heard?;
@@ -523,10 +510,9 @@ impl Timekeeper {
         if !clock.is_set() {
             return None;
         }
-        Some(clock.at(time))
+        Some(clock.at(log_time))
     }
 
-    /// The latest reading of a member's wall clock.
     fn reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
         if id == self.config.me {
             return Some(Reading::new(self.own.encode(now), leader.time(now)));
@@ -584,7 +570,6 @@ impl Timekeeper {
     }
 }
 
-/// Timers, sessions and events.
 impl Timekeeper {
     /// Parses a session update or SACK, and counts it if it is invalid.
     fn parse(
@@ -678,7 +663,6 @@ impl Timekeeper {
         }
     }
 
-    /// Remembers `id`, and returns whether it had been seen before.
     fn record_seen(&mut self, id: UpdateId) -> bool {
         if self.seen.len() == SEEN_MAX {
             self.seen.clear();
@@ -689,16 +673,20 @@ impl Timekeeper {
     /// If a probe is due, has the applier ask clients with unacknowledged events which ones they
     /// are missing.
     pub(crate) fn probe_clients(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
-        let all = self
+        let probe_all = self
             .probe_all_after
             .take_if(|last| applied >= *last)
             .is_some();
-        if !self.apply_report.has_messages || (!all && now < self.probe_at) {
+        let is_due = probe_all || now >= self.probe_at;
+        if !self.apply_report.has_messages || !is_due {
             return;
         }
 
         self.probe_at = now + PROBE_EVERY;
-        out.apply(Work::Probe { now, all });
+        out.apply(Work::Probe {
+            now,
+            all: probe_all,
+        });
     }
 
     /// Decides whether a tick entry is due, and records when to check again.
@@ -710,36 +698,38 @@ impl Timekeeper {
         execution: &Execution,
     ) -> Option<TickKind> {
         let log = raft.log();
-        let time = leader.time(now);
-        let due = self.apply_report.due;
-        let expires_at = if due > time && due != Instant::FAR_FUTURE {
-            Some(now + due.since(time))
+        let log_time = leader.time(now);
+        let next_expiry = self.apply_report.due;
+        let has_expired = next_expiry <= log_time;
+
+        let expires_at = if !has_expired && next_expiry != Instant::FAR_FUTURE {
+            Some(now + next_expiry.since(log_time))
         } else {
             None
         };
-        let collected_at = self.waiting.since.map(|since| since + COLLECT_FOR);
-        let record_in = match execution.halted() {
-            None => self.time_until_record(time.since(log.time_at(log.last()))),
+        let updates_due_at = self.waiting.since.map(|since| since + COLLECT_FOR);
+        let time_until_record = match execution.halted() {
+            None => self.time_until_record(log_time.since(log.time_at(log.last()))),
             Some(_) => None,
         };
-        let must_record = record_in == Some(Duration::ZERO);
+        let must_record = time_until_record == Some(Duration::ZERO);
 
-        let deadlines = [collected_at, record_in.map(|wait| now + wait)];
+        let deadlines = [updates_due_at, time_until_record.map(|wait| now + wait)];
         let upcoming = deadlines.into_iter().flatten().filter(|at| *at > now);
         self.wake = upcoming.chain(expires_at).min();
-        self.is_overdue = due <= time || must_record;
+        self.is_overdue = has_expired || must_record;
 
         // The last entry may already be late enough to fire the timer.
-        let must_fire = due <= time
+        let must_fire = has_expired
             && log
                 .get(log.last())
-                .is_none_or(|record| record.entry.time < due);
-        let is_collected =
-            collected_at.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
+                .is_none_or(|record| record.entry.time < next_expiry);
+        let are_updates_due =
+            updates_due_at.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
         let must_correct =
             self.correction.is_some() && (leader.pending() > 0 || now < self.confirmed_until);
 
-        if must_fire || is_collected {
+        if must_fire || are_updates_due {
             Some(TickKind::Answered)
         } else if must_correct || must_record {
             Some(TickKind::Silent)
@@ -775,7 +765,7 @@ impl Timekeeper {
             TickKind::Answered => leader.announce_replier(now, raft, applied),
             TickKind::Silent => Some(me),
         };
-        // Log time keeps running while the service is paused, so keep-alives can't wait that out.
+        // Sessions keep expiring while the service is paused, so keep-alives can't wait for it.
         let is_overdue = |since| now.since(since) >= OVERDUE_AFTER;
         let replier = match replier {
             Some(replier) => replier,
@@ -791,12 +781,12 @@ impl Timekeeper {
         })
     }
 
-    /// Drains the pending correction and session updates into a tick entry for log time `time`.
-    fn build_tick_entry(&mut self, now: Instant, time: Instant) -> TickEntry {
+    /// Drains the pending correction and session updates into a tick entry.
+    fn build_tick_entry(&mut self, now: Instant, log_time: Instant) -> TickEntry {
         let correction = self.correction.take();
         if let Some(Correction { zero, goes_back }) = correction {
             let mut agreed = self.agreed();
-            agreed.correct(time, zero, goes_back);
+            agreed.correct(log_time, zero, goes_back);
             self.proposed = Some(agreed);
         }
 
@@ -861,9 +851,9 @@ impl Timekeeper {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        let own = Reading::new(self.own.encode(now), now);
-        if !own.confirms(self.agreed()) {
-            self.correct_time_unreplicated(now, own, execution, out);
+        let own_reading = Reading::new(self.own.encode(now), now);
+        if !own_reading.confirms(self.agreed()) {
+            self.correct_time_unreplicated(now, own_reading, execution, out);
         }
     }
 
@@ -871,11 +861,11 @@ impl Timekeeper {
     fn correct_time_unreplicated(
         &mut self,
         now: Instant,
-        own: Reading,
+        own_reading: Reading,
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        let Some(readings) = Readings::new([own].into_iter(), now) else {
+        let Some(readings) = Readings::new([own_reading].into_iter(), now) else {
             return;
         };
         let verdict = readings.judge(self.agreed(), now < self.confirmed_until);

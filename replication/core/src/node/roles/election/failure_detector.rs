@@ -25,19 +25,17 @@ use crate::config::Timing;
 const TICKS_MIN: u32 = 12;
 /// Ticks without a heartbeat or Append after which the leader is always suspected.
 pub(super) const TICKS_MAX: u32 = 80;
-/// Ratio of the usual limit to the longest recent silence.
 const FACTOR: u32 = 4;
 /// Lower bound on the short limit. Exceeds three heartbeat intervals and, with the default tick, a
 /// sudden 30 ms queueing delay.
 const SHORT_TICKS_MIN: u32 = 7;
-/// Ratio of the short limit to the longest recent stall.
 const SHORT_FACTOR: u32 = 3;
 /// Most ticks a follower can count between two punctual heartbeats, allowing for drift.
 const HEARTBEAT_GAP: u32 = Timing::HEARTBEAT_TICKS as u32 + 1;
 /// How long a missed tick disables the short limit. Whatever delayed this node may also delay the
 /// leader, for longer than any stall so far.
 const MISSED_TICK_HOLDOFF: u32 = 40;
-/// Ticks per measurement period. A silence is remembered for one to two periods.
+/// A silence is remembered for one to two periods.
 const MEMORY: u32 = 2000;
 
 #[derive(Debug)]
@@ -51,15 +49,13 @@ pub(super) struct FailureDetector {
     awaited: Option<u32>,
     /// Ticks until the short limit applies again after a missed tick.
     holdoff: u32,
-    /// Maxima for the current and the previous period.
+    /// For the current and the previous period.
     longest: [Longest; 2],
-    /// Ticks since the current period started.
     age: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Longest {
-    /// In ticks.
     silence: u32,
     stall: Duration,
 }
@@ -67,7 +63,7 @@ struct Longest {
 impl FailureDetector {
     pub(super) fn new(tick: Duration) -> Self {
         // We know nothing about the machine yet, so start slightly above the minimum limit.
-        let first = Longest {
+        let initial = Longest {
             silence: TICKS_MAX / FACTOR / 4,
             stall: Duration::ZERO,
         };
@@ -78,7 +74,7 @@ impl FailureDetector {
             unconfirmed: 0,
             awaited: None,
             holdoff: 0,
-            longest: [first, Longest::default()],
+            longest: [initial, Longest::default()],
             age: 0,
         }
     }
@@ -115,11 +111,8 @@ impl FailureDetector {
         self.silent = 0;
     }
 
-    /// Records this node's own stall as leader, e.g. during a long read, so that it tolerates the
-    /// same from a later leader.
-    ///
-    /// If this node was replaced in the meantime, no other node has measured the stall. Stalls
-    /// beyond the maximum timeout count as failures and are ignored.
+    /// Records this node's own stall as leader, so that it tolerates the same from a later leader.
+    /// Stalls beyond the maximum timeout count as failures and are ignored.
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
         if stalled >= self.tick * TICKS_MAX {
             return;
@@ -131,7 +124,6 @@ impl FailureDetector {
         longest.stall = longest.stall.max(stalled);
     }
 
-    /// Records the arrival of a request that the leader hasn't ordered yet.
     pub(super) fn await_append(&mut self) {
         self.awaited.get_or_insert(0);
     }
@@ -144,7 +136,6 @@ impl FailureDetector {
         self.silent
     }
 
-    /// Whether `TICKS_MAX` has been reached, after which other packets no longer prevent suspicion.
     pub(super) fn is_exhausted(&self) -> bool {
         self.unconfirmed >= TICKS_MAX || self.silent >= TICKS_MAX
     }
@@ -162,14 +153,15 @@ impl FailureDetector {
             self.longest = [Longest::default(), self.longest[0]];
         }
 
-        let longest = self.longest[0].silence.max(self.longest[1].silence);
-        self.silent >= longest.saturating_mul(FACTOR).max(TICKS_MIN) || self.is_exhausted()
+        let longest_silence = self.longest[0].silence.max(self.longest[1].silence);
+        let limit = longest_silence.saturating_mul(FACTOR).max(TICKS_MIN);
+        self.silent >= limit || self.is_exhausted()
     }
 
     /// Returns the short limit if it applies and will be exceeded by the next tick.
     pub(super) fn reached_short_limit(&self) -> Option<Duration> {
-        let longest = self.longest[0].stall.max(self.longest[1].stall);
-        let limit = longest
+        let longest_stall = self.longest[0].stall.max(self.longest[1].stall);
+        let limit = longest_stall
             .saturating_mul(SHORT_FACTOR)
             .max(self.tick * SHORT_TICKS_MIN);
 

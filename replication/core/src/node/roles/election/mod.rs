@@ -39,7 +39,6 @@ pub(crate) enum SuspicionReason {
 }
 
 impl SuspicionReason {
-    /// The value reported in [`ElectionStatus::suspected_because`].
     fn name(self) -> &'static str {
         match self {
             Self::ConnectionEnded => "connection ended",
@@ -60,7 +59,6 @@ pub(crate) enum Rivalry {
     Withhold,
 }
 
-/// A node's view of the previous and the upcoming election.
 #[derive(Debug)]
 pub(crate) struct Election {
     config: Arc<NodeConfig>,
@@ -70,7 +68,7 @@ pub(crate) struct Election {
     /// When the leader's last packet arrived.
     heard_at: Instant,
     /// Exact expiry of the failure detector's short limit, set once it is less than a tick away.
-    /// Counting ticks alone could fire up to a tick early.
+    /// Counting ticks could fire up to a tick early.
     overdue_at: Option<Instant>,
     /// Leader only: followers that sent something other than an acknowledgement since a quorum was
     /// last heard.
@@ -83,9 +81,7 @@ pub(crate) struct Election {
     /// Pre-vote requests received while this node still had a leader.
     early_pre_votes: BTreeMap<MemberId, EarlyPreVote>,
     campaign: Option<Campaign>,
-    /// When this node won the current term.
     elected: Option<Instant>,
-    /// When this node committed its first entry as leader.
     committed: Option<Instant>,
     transfer_pause: TransferPause,
 }
@@ -103,18 +99,15 @@ struct EarlyPreVote {
     vote: Vote,
 }
 
-/// An election in which this node is a candidate.
 #[derive(Clone, Copy, Debug)]
 struct Campaign {
     since: Instant,
     retransmit_at: Instant,
-    /// Current retransmission timeout for the vote requests.
     wait: Duration,
     /// Whether the previous leader requested this election.
     is_transfer: bool,
 }
 
-/// Failure detection.
 impl Election {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
@@ -166,8 +159,8 @@ impl Election {
         term: Term,
         out: &mut Outbox,
     ) {
-        let heard = Some((term, from));
-        if self.leader == heard {
+        let sender = Some((term, from));
+        if self.leader == sender {
             self.failure_detector
                 .record_heartbeat(now.since(self.heard_at));
             if self.is_suspected {
@@ -175,7 +168,7 @@ impl Election {
             }
         } else {
             self.failure_detector.restart();
-            self.leader = heard;
+            self.leader = sender;
         }
 
         self.is_suspected = false;
@@ -184,10 +177,8 @@ impl Election {
         self.campaign_at = None;
     }
 
-    /// Records a packet that proves only that `from` is alive.
-    ///
-    /// A congested link can drop or delay every heartbeat or acknowledgement while other packets
-    /// still get through.
+    /// Records a packet that proves only that `from` is alive. A congested link can lose every
+    /// heartbeat or acknowledgement while other packets get through.
     pub(crate) fn record_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
             self.alive.insert(from);
@@ -200,24 +191,21 @@ impl Election {
         }
     }
 
-    /// Records the arrival of a request that the leader hasn't ordered yet.
     pub(crate) fn record_request(&mut self) {
         self.failure_detector.await_append();
     }
 
-    /// Records a tick missed because this node wasn't running.
     pub(crate) fn record_missed_tick(&mut self) {
         self.failure_detector.missed_tick();
     }
 
-    /// Records that a tick ran late by `stalled` while this node was the leader.
     pub(crate) fn record_stall_as_leader(&mut self, stalled: Duration) {
         self.failure_detector.stalled_as_leader(stalled);
     }
 
     /// Ticks a follower's failure detector, and returns whether the usual limit has been reached.
     pub(crate) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
-        let is_too_long = self.failure_detector.tick();
+        let has_timed_out = self.failure_detector.tick();
         let has_leader = raft.leader().is_some();
 
         // A learner can't speed up an election. It forgets a silent leader only to stop reporting
@@ -227,7 +215,7 @@ impl Election {
             _ => None,
         };
 
-        is_too_long && has_leader
+        has_timed_out && has_leader
     }
 
     /// Returns `true`, once, when the leader has exceeded the short limit.
@@ -237,11 +225,9 @@ impl Election {
 
     /// Ticks a leader's failure detector, and returns whether it has lost contact with a quorum.
     ///
-    /// `has_acknowledged` reports whether a voter has acknowledged since a full quorum last did.
-    ///
-    /// The limit is the same as a follower's, but at least the minimum election timeout. It is
-    /// counted in ticks because an overloaded machine often deschedules a node for longer than
-    /// that. Going by elapsed time would stop heartbeats that the followers would still answer.
+    /// `has_acknowledged` tells whether a voter has acknowledged since a quorum last did. The limit
+    /// is counted in ticks, so that a leader that was merely descheduled doesn't stop sending
+    /// heartbeats that its followers would still answer.
     pub(crate) fn is_quorum_silent(
         &mut self,
         has_acknowledged: impl Fn(MemberId) -> bool,
@@ -249,6 +235,7 @@ impl Election {
     ) -> bool {
         let detector = &mut self.failure_detector;
         let membership = replica.raft().membership();
+        // The elapsed time only caps the measured stall, and a leader doesn't track it.
         if membership.is_quorum(&has_acknowledged) {
             detector.record_heartbeat(Duration::MAX);
             self.alive.clear();
@@ -262,14 +249,13 @@ impl Election {
             return true;
         }
 
-        // The `raft` crate deposes a leader after an election timeout without a quorum. But
-        // descheduled followers can't elect anyone else, and will answer the heartbeats queued in
-        // their sockets.
+        // `raft` would depose the leader after one election timeout without a quorum. Prevent that,
+        // because descheduled followers can't elect anyone else, and will answer the queued
+        // heartbeats.
         replica.exempt_followers();
         timed_out
     }
 
-    /// Records a suspicion in the metrics and the status report.
     pub(crate) fn record_suspicion(
         &mut self,
         now: Instant,
@@ -308,12 +294,12 @@ impl Election {
         self.is_suspected = true;
         self.overdue_at = None;
 
-        let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
+        let campaigns_before_us = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
         let rank = replica
             .raft()
             .membership()
             .incoming()
-            .filter(is_earlier)
+            .filter(campaigns_before_us)
             .count() as u32;
         self.campaign_at = Some(now + campaign_stagger(&self.config.timing) * rank);
 
@@ -332,7 +318,8 @@ impl Election {
         }
     }
 
-    /// Records another leader's transfer for deafness, the `count`th in a row.
+    /// Records that another leader handed over because it was deaf, the `count`th to do so in a
+    /// row.
     pub(crate) fn record_deaf_leader(&mut self, now: Instant, count: u8) {
         self.transfer_pause
             .record(now, self.config.timing.deaf_window, count);
@@ -343,11 +330,9 @@ impl Election {
     }
 }
 
-/// Votes and campaigns.
 impl Election {
-    /// Breaks the tie if this node and `from` are both collecting pre-votes for the same term.
-    ///
-    /// The more up-to-date log wins, then the lower id.
+    /// Breaks the tie if this node and `from` are both collecting pre-votes for the same term. The
+    /// more up-to-date log wins, then the lower id.
     pub(crate) fn rivalry(
         &self,
         now: Instant,
@@ -408,6 +393,7 @@ impl Election {
         if raft.last() > (vote.last_term, vote.last) {
             self.campaign_at = Some(now);
         } else if is_pre_vote && self.is_suspected {
+            // Give the candidate time to win.
             self.campaign_at = Some(now + self.config.timing.tick);
         }
     }
@@ -429,9 +415,8 @@ impl Election {
 
     /// Returns `true`, once, when the scheduled campaign is due and there is still no leader.
     pub(crate) fn poll_campaign(&mut self, now: Instant, raft: &Consensus) -> bool {
-        self.campaign_at.take_if(|at| now >= *at).is_some()
-            && raft.role() == Role::Follower
-            && raft.leader().is_none()
+        let is_due = self.campaign_at.take_if(|at| now >= *at).is_some();
+        is_due && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
     /// Retransmits the vote requests with exponential backoff.
@@ -469,7 +454,7 @@ impl Election {
         }
     }
 
-    /// The next deadline for suspecting the leader, campaigning or retransmitting vote requests.
+    /// The next deadline of any election timer.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let retransmit_at = self.campaign.map(|campaign| campaign.retransmit_at);
         self.campaign_at
@@ -514,23 +499,21 @@ impl Election {
         }
     }
 
-    /// Records when a new leader first commits an entry of its term.
     pub(crate) fn record_first_commit(&mut self, now: Instant, raft: &Consensus) {
         if self.committed.is_none() && raft.commit_is_current() {
             self.committed = Some(now);
         }
     }
 
-    /// Describes the last leader change, as seen by this node.
     pub(crate) fn status(&self, now: Instant) -> ElectionStatus {
-        let ago = |at: Instant| now.since(at).as_nanos() as u64;
+        let nanos_ago = |at: Instant| now.since(at).as_nanos() as u64;
         ElectionStatus {
-            suspected_ns_ago: self.last_suspicion.map(|suspicion| ago(suspicion.at)),
+            suspected_ns_ago: self.last_suspicion.map(|suspicion| nanos_ago(suspicion.at)),
             suspected_because: self
                 .last_suspicion
                 .map_or_else(String::new, |suspicion| suspicion.reason.name().to_owned()),
-            elected_ns_ago: self.elected.map(ago),
-            committed_ns_ago: self.committed.map(ago),
+            elected_ns_ago: self.elected.map(nanos_ago),
+            committed_ns_ago: self.committed.map(nanos_ago),
         }
     }
 
@@ -558,12 +541,10 @@ impl Election {
     }
 }
 
-/// Whether `vote` is a pre-vote request for the term after ours.
 fn is_next_pre_vote(term: Term, vote: &Vote, raft: &Consensus) -> bool {
     vote.pre && term == raft.term() + 1
 }
 
-/// Delay between the campaigns of consecutive voters.
 fn campaign_stagger(timing: &Timing) -> Duration {
     timing.tick / 8
 }

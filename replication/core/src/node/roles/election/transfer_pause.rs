@@ -16,17 +16,14 @@ const FIRST_WINDOWS: u32 = 16;
 /// Number of transfers after which the pause stops doubling.
 const COUNT_MAX: u8 = 7;
 
-/// Recent transfers by deaf leaders, as far as this node knows.
 #[derive(Debug, Default)]
 pub(crate) struct TransferPause {
-    /// At most [`COUNT_MAX`].
     count: u8,
     /// When this node last started or heard of a transfer.
     last: Instant,
 }
 
 impl TransferPause {
-    /// Time until the next transfer is allowed.
     pub(crate) fn remaining(&self, now: Instant, window: Duration) -> Duration {
         pause(self.count, window).saturating_sub(now.since(self.last))
     }
@@ -59,7 +56,6 @@ impl TransferPause {
     }
 }
 
-/// The pause required after `count` transfers.
 fn pause(count: u8, window: Duration) -> Duration {
     match count {
         0 => Duration::ZERO,

@@ -9,16 +9,13 @@
 //! depends on the aggregator. If an AggCommit is late, the leader disarms and retries with
 //! exponential backoff.
 //!
-//! An AggCommit must match the leader's arm id, term and epoch. The leader never adopts its commit
-//! index. It only passes the members' indexes to Raft as acknowledgements, provided that they are
-//! new and within the log.
+//! The leader never adopts an AggCommit's commit index. It only passes the members' indexes to Raft
+//! as acknowledgements.
 //!
 //! # Followers
 //! A follower acknowledges to the aggregator from an armed Append until the next unarmed one.
-//! Without multicast, the aggregator also relays armed Appends. Heartbeat replies and rejections go
-//! directly to the leader, as do all acknowledgements during a membership change or before the
-//! leader has accepted the process. An AggCommit for the current term and epoch acts as a commit
-//! notice, so it commits only verified entries (see
+//! Heartbeat replies and rejections always go to the leader. An AggCommit acts as a commit notice,
+//! so it commits only verified entries (see
 //! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 //!
 //! Messages from the aggregator are no evidence that any node is alive.
@@ -50,27 +47,22 @@ const CANCELLED_WAITS_MAX: u32 = 4;
 /// How long to fall back to unicast before retrying multicast. A failed retry delays one Append.
 const UNICAST_FOR: Duration = Duration::from_secs(5);
 
-/// The leader's view of the aggregator.
 #[derive(Debug)]
 pub(crate) struct Aggregation {
     config: Arc<NodeConfig>,
     /// Index of the first entry of the term.
     first: LogIndex,
     state: State,
-    /// Sequence number of the last Arm.
     request: u64,
-    /// Membership epoch in the last Arm.
     epoch: u64,
     /// Number of boot ids known when the last Arm was sent. A change triggers rearming.
     boot_ids: usize,
-    /// Delay before the next arming attempt.
     backoff: Duration,
     awaited: Option<AwaitedAppend>,
     lateness: Lateness,
     /// Lower bound on the AggCommit timeout. Doubles when one is late, and halves after a period in
     /// which none was.
     leniency: Duration,
-    /// When `leniency` last changed.
     lenient_since: Instant,
     /// Time from an Append to the AggCommit that covers it.
     rtt: RttEstimator,
@@ -85,7 +77,6 @@ pub(crate) struct Aggregation {
     unicast: bool,
     /// Consecutive multicast armings that yielded no commit.
     fruitless: u32,
-    /// End of the current fallback to unicast.
     unicast_until: Option<Instant>,
     /// Until then the group counts as busy, and even single entries go through the aggregator.
     busy_until: Instant,
@@ -107,7 +98,6 @@ struct MemberIndexes {
     applied: LogIndex,
 }
 
-/// How late the awaited AggCommit is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lateness {
     InTime,
@@ -120,19 +110,22 @@ enum Lateness {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// Followers acknowledge directly, and the next Arm is sent at `ask_at`.
-    Off { ask_at: Instant },
-    /// An Arm is awaiting its reply.
-    Asked { retry_at: Instant },
+    Off {
+        ask_at: Instant,
+    },
+    Asked {
+        retry_at: Instant,
+    },
     /// Followers acknowledge to the aggregator.
-    Armed { id: u64 },
+    Armed {
+        id: u64,
+    },
 }
 
-/// Arming.
 impl Aggregation {
-    /// Creates the state for a term whose first entry is at `first`. An Arm is due immediately.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, first: LogIndex) -> Self {
         let timing = &config.timing;
-        let min = config.timing.aggregate_min;
+        let timeout_min = config.timing.aggregate_min;
         Self {
             config: Arc::clone(config),
             first,
@@ -145,7 +138,7 @@ impl Aggregation {
             lateness: Lateness::InTime,
             leniency: Duration::ZERO,
             lenient_since: now,
-            rtt: RttEstimator::new(min * 4, min, timing.append_retry_max),
+            rtt: RttEstimator::new(timeout_min * 4, timeout_min, timing.append_retry_max),
             sent: 0,
             reported_persisted: 0,
             announced: 0,
@@ -158,7 +151,6 @@ impl Aggregation {
         }
     }
 
-    /// The current arm id, if the aggregator is armed.
     pub(crate) fn arm(&self) -> Option<u64> {
         match self.state {
             State::Armed { id } => Some(id),
@@ -206,9 +198,10 @@ impl Aggregation {
             self.disarm(now);
         }
 
-        let unicast = self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
-        if self.unicast != unicast {
-            self.unicast = unicast;
+        let needs_unicast =
+            self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
+        if self.unicast != needs_unicast {
+            self.unicast = needs_unicast;
             if was_active {
                 self.disarm(now);
                 return true;
@@ -218,8 +211,8 @@ impl Aggregation {
         match self.state {
             State::Armed { .. } if self.lateness == Lateness::Missed => {
                 cx.counters().agg_commits_missed += 1;
-                let wait = self.missed(now);
-                self.disarm(now + wait);
+                let rearm_delay = self.missed(now);
+                self.disarm(now + rearm_delay);
                 return true;
             }
             State::Asked { retry_at } if now >= retry_at => {
@@ -280,8 +273,8 @@ impl Aggregation {
 
     /// Handles the reply to an Arm. Only the latest request of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
-        let is_asked = matches!(self.state, State::Asked { .. });
-        let is_reply = is_asked && armed.request == self.request;
+        let is_awaiting_reply = matches!(self.state, State::Asked { .. });
+        let is_reply = is_awaiting_reply && armed.request == self.request;
         let is_current_term = term == cx.raft.term();
         guard!("armed-of-other-term", !is_current_term && is_reply);
         guard!("armed-of-other-request", is_current_term && !is_reply);
@@ -290,6 +283,7 @@ impl Aggregation {
             return;
         }
 
+        // Clear the state of the previous arming.
         self.disarm(Instant::FAR_FUTURE);
         self.state = State::Armed { id: armed.arm };
         self.sent = 0;
@@ -297,7 +291,6 @@ impl Aggregation {
         cx.counters().aggregator_arms_confirmed += 1;
     }
 
-    /// Stops using the aggregator until at least `ask_at`.
     fn disarm(&mut self, ask_at: Instant) {
         self.state = State::Off { ask_at };
         self.awaited = None;
@@ -329,12 +322,11 @@ impl Aggregation {
     }
 }
 
-/// Armed Appends and AggCommits.
 impl Aggregation {
     /// Returns the arm id for an Append that ends at `last`, or 0 to have it acknowledged directly.
     ///
-    /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if, for the last
-    /// `Timing::fresh`, every entry committed before the next was sent.
+    /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if every entry
+    /// within `Timing::fresh` committed before the next was sent.
     pub(crate) fn arm_for(
         &mut self,
         last: LogIndex,
@@ -348,8 +340,8 @@ impl Aggregation {
         }
 
         if is_direct || now >= self.busy_until {
-            // The direct acknowledgements also cover earlier entries, so the aggregator may never
-            // get any for those.
+            // Direct acknowledgements also cover earlier entries, so the awaited AggCommit may
+            // never come.
             if self.awaited.take().is_some() {
                 self.cancelled_waits += 1;
             }
@@ -412,7 +404,6 @@ impl Aggregation {
             .send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
-    /// Accepts an AggCommit if it matches the leader's term, epoch and arm id.
     pub(crate) fn accepts(&mut self, term: Term, commit: &AggCommit, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let counters = cx.counters();
@@ -440,9 +431,6 @@ impl Aggregation {
     }
 
     /// Records a follower's indexes from an AggCommit, and returns whether they are valid and new.
-    ///
-    /// Both must lie within the log, and a higher match index needs the follower's authentication
-    /// tag.
     pub(crate) fn accept_figures(
         &mut self,
         arm: u64,
@@ -457,11 +445,11 @@ impl Aggregation {
             return false;
         }
 
-        let known = self
+        let known_matched = self
             .figures
             .get(&member.id)
-            .map_or(0, |known| known.matched);
-        if member.matched > known && !peers.is_genuine(arm, member, cx.raft) {
+            .map_or(0, |indexes| indexes.matched);
+        if member.matched > known_matched && !peers.is_genuine(arm, member, cx.raft) {
             guard!("figures-forged");
             cx.counters().agg_commit_indexes_ignored_unproved += 1;
             return false;
@@ -470,21 +458,19 @@ impl Aggregation {
         self.raise_figures(member.id, member.matched, member.applied)
     }
 
-    /// In a cluster with keys, records the announced commit index once Raft has counted the
-    /// AggCommit's acknowledgements.
+    /// With cluster keys, records the announced commit index after Raft has counted the AggCommit's
+    /// acknowledgements.
     ///
-    /// The index is capped at Raft's own, so it counts only as far as it was proven. If the rest
-    /// stays unproven, the AggCommit becomes overdue and the leader disarms.
+    /// The index is capped at Raft's own. If the rest is never proven, the AggCommit becomes
+    /// overdue and the leader disarms.
     pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
             self.announce(now, commit.commit.min(raft.commit()));
         }
     }
 
-    /// Checks whether the awaited AggCommit is late.
-    ///
-    /// It counts as missed only on the second call after the deadline, by which time the I/O loop
-    /// has read every datagram that arrived in time.
+    /// Updates the lateness of the awaited AggCommit. It counts as missed only on the second call
+    /// after the deadline, when the I/O loop has read every datagram that arrived in time.
     pub(crate) fn check_deadline(&mut self, now: Instant) {
         self.lateness = match self.lateness {
             _ if self.deadline().is_none_or(|at| now < at) => Lateness::InTime,
@@ -524,7 +510,8 @@ impl Aggregation {
         self.back_off()
     }
 
-    /// Records a commit index announced by the aggregator.
+    /// Records the aggregator's commit index, and adapts the timeouts if it covers the awaited
+    /// Append.
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some(awaited) = self.awaited.filter(|awaited| awaited.last <= commit) else {
@@ -559,16 +546,14 @@ impl Aggregation {
 
     /// Returns whether either index has advanced.
     fn raise_figures(&mut self, id: MemberId, matched: LogIndex, applied: LogIndex) -> bool {
-        let known = self.figures.entry(id).or_default();
-        let is_new = matched > known.matched || applied > known.applied;
-        known.matched = known.matched.max(matched);
-        known.applied = known.applied.max(applied);
+        let indexes = self.figures.entry(id).or_default();
+        let is_new = matched > indexes.matched || applied > indexes.applied;
+        indexes.matched = indexes.matched.max(matched);
+        indexes.applied = indexes.applied.max(applied);
         is_new
     }
 }
 
-/// Whether the group has several voters, a stable membership and no leadership transfer in
-/// progress.
 fn may_arm(raft: &Consensus) -> bool {
     let membership = raft.membership();
     let is_stable =

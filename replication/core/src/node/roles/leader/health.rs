@@ -23,12 +23,9 @@ const DEAF_MIN: u64 = 16;
 /// Length of a period in `disk_waits`. A wait is remembered for one to two periods.
 const DISK_WAITS_KEPT: Duration = Duration::from_secs(10);
 
-/// Evidence that a leader should hand over.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// Start of the current deafness window.
     since: Option<Instant>,
-    /// Requests ordered in the current window.
     ordered: u64,
     /// How many of those were known only from ForwardIds, by client key.
     by_forward_ids: BTreeMap<u32, u64>,
@@ -50,7 +47,6 @@ pub(super) struct Health {
     commit_latency: Duration,
     /// Each follower's longest reported disk wait, in the current and the previous period.
     disk_waits: [BTreeMap<MemberId, Duration>; 2],
-    /// End of the current period.
     disk_waits_end: Instant,
     standstill_warning: Recurring,
 }
@@ -61,7 +57,6 @@ struct IndexSince {
     since: Instant,
 }
 
-/// Why a leader executes the log more slowly than its followers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standstill {
     /// Committed entries are waiting for the disk or the service, and none is being executed.
@@ -77,11 +72,10 @@ pub(super) enum Standstill {
 /// that drops a third of them may deliver no complete request at all.
 #[derive(Debug, Default)]
 struct Losses {
-    /// Missed requests reported by followers in this window.
     missed: u64,
     /// Total packets of the missed requests that were ordered in this window.
     packets_by_forward_ids: u64,
-    /// Multicast client packets received before this window's first miss.
+    /// The running total of client packets at this window's first miss.
     packets_before: u64,
     /// Until then, misses are attributed to overload.
     exempt_until: Instant,
@@ -90,11 +84,12 @@ struct Losses {
 impl Losses {
     /// Closes the window, and returns whether overload explains the missed requests.
     ///
-    /// It does if `packets`, the running total of multicast client packets, has grown enough. The
-    /// result then holds for `kept_for`, as long as followers may still report those requests.
-    fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
-        let arrived = packets - self.packets_before;
-        if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
+    /// It does if `packets_total`, the running total of client packets, has grown enough. That
+    /// result holds for `kept_for`, during which followers may still report those requests.
+    fn end_window(&mut self, now: Instant, packets_total: u64, kept_for: Duration) -> bool {
+        let packets_arrived = packets_total - self.packets_before;
+        let has_enough_samples = self.missed.min(packets_arrived) >= DEAF_MIN;
+        if has_enough_samples && packets_arrived * 2 > self.packets_by_forward_ids {
             self.exempt_until = now + kept_for;
         }
 
@@ -110,16 +105,16 @@ impl Health {
         self.ordered += 1;
         if let Some(head) = forwarded {
             *self.by_forward_ids.entry(head.key).or_default() += 1;
-            self.losses.packets_by_forward_ids +=
-                (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
+            let packets = (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1);
+            self.losses.packets_by_forward_ids += packets as u64;
         }
     }
 
-    /// Counts a missed request. `packets` is the running total of multicast client packets.
-    pub(super) fn record_miss(&mut self, follower: MemberId, packets: u64) {
+    /// Counts a request that `follower` received but this leader didn't.
+    pub(super) fn record_miss(&mut self, follower: MemberId, packets_total: u64) {
         self.id_sender = Some(follower);
         if self.losses.missed == 0 {
-            self.losses.packets_before = packets;
+            self.losses.packets_before = packets_total;
         }
         self.losses.missed += 1;
     }
@@ -128,20 +123,21 @@ impl Health {
     pub(super) fn watch_for_deafness(
         &mut self,
         config: &NodeConfig,
+        packets_total: u64,
         election: &mut Election,
         cx: &mut Context<'_>,
     ) -> Option<MemberId> {
         let now = cx.now;
         let window = config.timing.deaf_window;
-        if now.since(*self.since.get_or_insert(now)) < window {
+        let window_started_at = *self.since.get_or_insert(now);
+        if now.since(window_started_at) < window {
             return None;
         }
 
-        let packets = cx.out.counters().client_packets_for_all;
-        let is_overloaded = self
-            .losses
-            .end_window(now, packets, config.limits.unordered.age_max);
-        let id_sender = self.deaf(now, config.has_keys(), is_overloaded)?;
+        let is_overloaded =
+            self.losses
+                .end_window(now, packets_total, config.limits.unordered.age_max);
+        let successor = self.deaf(now, config.has_keys(), is_overloaded)?;
 
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
@@ -160,20 +156,20 @@ impl Health {
 
         tracing::warn!(
             node = %config.me.node(),
-            to = %id_sender.node(),
+            to = %successor.node(),
             "client multicast does not reach this leader; transferring leadership"
         );
         cx.counters().leadership_transferred_multicast_lost += 1;
 
         // Unicast to every member, since any may lead later and multicast may be broken.
-        let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
+        let notice = Message::Deaf(election.transfer_pause().begin(now, window));
         for peer in cx.raft.membership().members.keys() {
             if *peer != config.me {
-                cx.send(peer.node(), &deaf);
+                cx.send(peer.node(), &notice);
             }
         }
 
-        Some(id_sender)
+        Some(successor)
     }
 
     pub(super) fn record_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
@@ -186,19 +182,17 @@ impl Health {
         *longest = wait.max(*longest);
     }
 
-    /// Detects a hung disk or service, or a disk that stalls on every sync. Either blocks the whole
-    /// group, because the leader keeps sending heartbeats while its window fills.
+    /// Detects a hung disk or service, or a disk that stalls on every sync.
     ///
-    /// Only entries up to `ahead`, the fastest follower's applied index, count as waiting, because
-    /// a service that is merely busy is equally slow on every node. And since equally slow disks
-    /// stall at different times, a wait must be twice as long as any recently reported by
-    /// `successor`.
+    /// Only entries that the fastest follower has applied count as waiting, because a busy service
+    /// is equally slow on every node. Equally slow disks stall at different times, so a wait must
+    /// also be twice as long as any that `successor` recently reported.
     pub(super) fn standstill(
         &mut self,
         log_time: Instant,
         timing: &Timing,
         applied: LogIndex,
-        ahead: LogIndex,
+        follower_applied: LogIndex,
         successor: Option<MemberId>,
         cx: &Context<'_>,
     ) -> Option<Standstill> {
@@ -215,16 +209,17 @@ impl Health {
             .iter()
             .filter_map(|waits| waits.get(&successor?))
             .max();
-        let tolerated = successor_wait.map_or(Duration::ZERO, |wait| *wait * 2);
+        let tolerated_wait = successor_wait.map_or(Duration::ZERO, |wait| *wait * 2);
 
         // Among equally slow disks, ours may be late only because its syncs are out of phase.
         let long_wait = timing
             .election_min()
             .max(self.commit_latency * 2)
-            .max(tolerated);
+            .max(tolerated_wait);
         let lag = self.lag(now, raft.persisted(), commit, long_wait);
-        let timeout = timing.stuck_after.max(tolerated);
-        let is_stuck = self.is_stuck(now, applied, commit.min(ahead), timeout);
+
+        let timeout = timing.stuck_after.max(tolerated_wait);
+        let is_stuck = self.is_stuck(now, applied, commit.min(follower_applied), timeout);
 
         if raft.is_transferring() {
             None
@@ -250,15 +245,15 @@ impl Health {
     /// Misses don't count if overload explains them or, with authenticated clients, if a single
     /// client could have caused them on purpose.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_overloaded: bool) -> Option<MemberId> {
-        let by_forward_ids: u64 = self.by_forward_ids.values().sum();
-        let is_deaf_without = |ignored| {
-            let missed = by_forward_ids - ignored;
-            !is_overloaded && missed >= DEAF_MIN && missed * 2 > self.ordered - ignored
+        let total_misses: u64 = self.by_forward_ids.values().sum();
+        let is_deaf_ignoring = |ignored| {
+            let misses = total_misses - ignored;
+            !is_overloaded && misses >= DEAF_MIN && misses * 2 > self.ordered - ignored
         };
 
         let untrusted = if has_keys { self.untrusted_misses() } else { 0 };
-        let is_deaf = is_deaf_without(untrusted);
-        if !is_deaf && is_deaf_without(0) && self.single_client_warning.occurs(now) {
+        let is_deaf = is_deaf_ignoring(untrusted);
+        if !is_deaf && is_deaf_ignoring(0) && self.single_client_warning.occurs(now) {
             tracing::warn!(
                 keys = ?self.by_forward_ids.keys(),
                 "the requests of one client reach only followers; if multicast does not reach this \
@@ -270,8 +265,8 @@ impl Health {
         self.ordered = 0;
         self.by_forward_ids.clear();
 
-        let id_sender = self.id_sender.take();
-        if is_deaf { id_sender } else { None }
+        let successor = self.id_sender.take();
+        if is_deaf { successor } else { None }
     }
 
     /// Number of misses that one malicious client could have caused by sending only to followers.
@@ -280,27 +275,27 @@ impl Health {
     /// owner's key is exempt because the owner can transfer leadership anyway.
     fn untrusted_misses(&self) -> u64 {
         let unauthenticated = self.by_forward_ids.get(&0).copied().unwrap_or(0);
-        let worst_key = self
+        let worst_key_misses = self
             .by_forward_ids
             .range(1..)
             .filter(|(key, _)| !ClientKey::is_owner(**key))
             .map(|(_, count)| *count)
             .max();
-        unauthenticated + worst_key.unwrap_or(0)
+        unauthenticated + worst_key_misses.unwrap_or(0)
     }
 
     /// Updates and returns the total time that committed entries have waited for the local disk.
-    /// Any wait shorter than `long` resets it.
+    /// Any wait shorter than `long_wait` resets it.
     fn lag(
         &mut self,
         now: Instant,
         persisted: LogIndex,
         commit: LogIndex,
-        long: Duration,
+        long_wait: Duration,
     ) -> Duration {
         if let Some(entry) = self.unpersisted.take_if(|entry| entry.index <= persisted) {
             let waited = now.since(entry.since);
-            self.lagged = if waited >= long {
+            self.lagged = if waited >= long_wait {
                 self.lagged + waited
             } else {
                 Duration::ZERO
@@ -314,6 +309,7 @@ impl Health {
             });
             self.in_time = None;
         } else {
+            // An entry that was persisted by the time it committed also resets the lag.
             if self.in_time.is_some_and(|before| before < commit) {
                 self.lagged = Duration::ZERO;
             }

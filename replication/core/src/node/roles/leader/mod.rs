@@ -58,8 +58,8 @@ use crate::requests::repliers::QUEUE_MIN;
 /// from its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a leader with diverged or lost state waits for a follower that has applied more, before
-/// settling for one that hasn't.
+/// How long a leader with diverged or lost state waits for a follower to get ahead before handing
+/// over anyway.
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -74,15 +74,15 @@ pub(crate) struct Leader {
     read_indexes: ReadIndexes,
     aggregation: Aggregation,
     health: Health,
+    /// Client packets for all nodes received in this term, to tell overload from deafness.
+    client_packets: u64,
     /// Requests whose replies were taken over from a failed node.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
-    /// The service version and format that this build supports.
     offer: Offer,
     logged_upgrade: Option<Upgrade>,
     upgrade_logged_at: Instant,
 }
 
-/// Lifecycle and membership.
 impl Leader {
     /// Creates a leader whose first entry of the term is already in the log.
     pub(crate) fn new(
@@ -104,6 +104,7 @@ impl Leader {
             read_indexes: ReadIndexes::new(config.me),
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
+            client_packets: 0,
             inherited: BTreeMap::new(),
             offer: Offer::of(config.service.own()),
             logged_upgrade: None,
@@ -128,17 +129,16 @@ impl Leader {
         &mut self.orderer
     }
 
-    /// Whether a quorum was heard within an election timeout.
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {
         self.followers()
             .heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
-    /// Whether a quorum was heard within three heartbeats. Followers wait longer than that to
-    /// suspect their leader, so a rival is unlikely.
+    /// Whether a quorum was heard within three heartbeats. Followers wait longer to suspect their
+    /// leader, so a rival is unlikely.
     pub(crate) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
-        let within = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
-        self.followers().heard_quorum(now, within, raft)
+        let timeout = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
+        self.followers().heard_quorum(now, timeout, raft)
     }
 
     /// Returns a predicate for followers that haven't acknowledged within an election timeout. It
@@ -232,7 +232,6 @@ impl Leader {
     }
 }
 
-/// Ordering.
 impl Leader {
     /// Number of requests waiting to be ordered, including any whose bodies have since been
     /// evicted.
@@ -265,13 +264,13 @@ impl Leader {
             return None;
         }
 
-        let at = Position {
+        let position = Position {
             last: raft.log().last(),
             applied: execution.applied(),
             time: self.time(now),
         };
         let batch = self.orderer.next_batch(
-            at,
+            position,
             self.replicator.followers(),
             intake,
             execution.backlog_mut(),
@@ -279,7 +278,7 @@ impl Leader {
             cx,
         );
 
-        let unapplied = execution.operations_until(at.last + batch.entries.len() as u64);
+        let unapplied = execution.operations_until(position.last + batch.entries.len() as u64);
         self.orderer
             .adapt_to_service(execution.backlog_mut(), unapplied);
 
@@ -292,7 +291,7 @@ impl Leader {
         Some(batch.entries)
     }
 
-    /// Dequeues the last batch after Raft has appended it, starting at index `first`.
+    /// Dequeues the requests that Raft has appended from index `first` on.
     pub(crate) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         let counters = out.counters_mut();
         counters.batches_proposed += 1;
@@ -321,7 +320,7 @@ impl Leader {
         raft: &Consensus,
         applied: LogIndex,
     ) -> Option<NodeId> {
-        let at = Position {
+        let position = Position {
             last: raft.log().last(),
             applied,
             time: self.time(now),
@@ -329,12 +328,11 @@ impl Leader {
         self.orderer.announce(
             now,
             orderer::Need::TICK_ENTRY,
-            at,
+            position,
             self.replicator.followers(),
         )
     }
 
-    /// Records that this node has applied the log up to `index` and sent its replies.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.orderer
             .repliers_mut()
@@ -342,9 +340,13 @@ impl Leader {
         self.replicator.handle_applied(index);
     }
 
-    /// Records whether the local service has panicked.
     pub(crate) fn set_halted(&mut self, is_halted: bool) {
         self.replicator.set_halted(is_halted);
+    }
+
+    /// Counts a client packet that was addressed to all nodes and is meant for the log.
+    pub(crate) fn record_client_packet(&mut self) {
+        self.client_packets += 1;
     }
 
     /// Fetches the requests reported by a follower that never reached the leader.
@@ -364,8 +366,7 @@ impl Leader {
 
             bodies.schedule_fetch(cx.now, Missing::from_forward_ids(*identity, from), cx.out);
             if cx.raft.membership().may_lead(from) {
-                self.health
-                    .record_miss(from, cx.out.counters().client_packets_for_all);
+                self.health.record_miss(from, self.client_packets);
             }
         }
     }
@@ -399,15 +400,16 @@ impl Leader {
             .get(from)
             .is_some_and(|follower| follower.reported().applied() >= index);
         if record.entry.request.session.is_none() {
-            // Once every node has forgotten a sessionless request, the same bytes count as a new
-            // one. Reads are never remembered, but the ForwardIds may predate the follower's entry.
+            // The same bytes count as a new sessionless request once the old one is forgotten.
+            // Reads are never remembered, so they count as new only if the follower has applied the
+            // entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
             return !guard!("forwarded-id-was-ordered", is_copy)
                 && (has_applied || !record.entry.read_only);
         }
 
-        // The entry has left the follower's log, yet the client is still retransmitting. We can't
-        // conclude that for a recent entry, whose Append may have crossed the ForwardIds.
+        // The client is still retransmitting after the entry left the follower's log. A recent
+        // entry proves nothing, because its Append may have crossed the ForwardIds.
         has_applied && bodies.is_old(now, record.at)
     }
 
@@ -424,14 +426,14 @@ impl Leader {
         let window = self.config.limits.window_entries_max as u64;
         let queue_max = self.config.limits.replier_queue_max;
         let oldest = log.first().max(log.last().saturating_sub(window));
-        let mut assigned = 0;
-        let mut first_unacked = BTreeMap::new();
+        let mut assigned_count = 0;
+        let mut first_unacked_by_client = BTreeMap::new();
 
         for index in (oldest..=log.last()).rev() {
             let Some(record) = log.get(index) else {
                 continue;
             };
-            if assigned == queue_max
+            if assigned_count == queue_max
                 || guard!(
                     "inherit-from-earlier-cluster",
                     !log.settings_at(index).cluster.agrees_with(cluster)
@@ -446,21 +448,21 @@ impl Leader {
             let head = record.entry.request;
             let is_answered = match head.session {
                 Some(session) if !head.opens_session() => {
-                    let newest = first_unacked
+                    let first_unacked = first_unacked_by_client
                         .entry(session.client)
                         .or_insert(session.first_unacked);
-                    session.seq < *newest
+                    session.seq < *first_unacked
                 }
                 _ => false,
             };
             if record.entry.replier != failed.node() {
                 continue;
             }
-            assigned += 1;
+            assigned_count += 1;
 
-            // Nothing tells us whether a request to open a session was answered, so only take over
-            // the most recent ones.
-            let is_old_opening = head.opens_session() && assigned > QUEUE_MIN;
+            // We can't tell whether a request to open a session was answered, so take over only the
+            // most recent ones.
+            let is_old_opening = head.opens_session() && assigned_count > QUEUE_MIN;
             if !is_answered && !is_old_opening {
                 // Keep the body, as a short log may drop the entry as soon as it's applied.
                 self.inherited.insert(index, (head, record.body.clone()));
@@ -468,10 +470,8 @@ impl Leader {
         }
     }
 
-    /// Removes and returns an inherited request whose entry has been applied.
-    ///
-    /// The caller handles it like a client retransmission. A client that already has the reply
-    /// ignores the duplicate.
+    /// Removes an inherited request whose entry has been applied, for the caller to handle like a
+    /// client retransmission.
     pub(crate) fn pop_inherited(
         &mut self,
         applied: LogIndex,
@@ -492,7 +492,6 @@ impl Leader {
     }
 }
 
-/// Replication.
 impl Leader {
     /// Sends new entries and commit indexes to the followers, and reports the leader's own progress
     /// to the aggregator.
@@ -511,14 +510,14 @@ impl Leader {
             .repliers_mut()
             .measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
 
-        let is_awaited = |told, commit| {
+        let is_commit_awaited = |notified, commit| {
             orderer.pending() > 0
                 || orderer
                     .repliers()
-                    .others_owe(config.me.node(), told, commit)
-                || read_indexes.is_commit_awaited(told, commit)
+                    .others_owe(config.me.node(), notified, commit)
+                || read_indexes.is_commit_awaited(notified, commit)
         };
-        replicator.replicate(time, is_awaited, aggregation, cx);
+        replicator.replicate(time, is_commit_awaited, aggregation, cx);
         aggregation.report_persisted(applied, peers, cx);
     }
 
@@ -542,22 +541,19 @@ impl Leader {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
     }
 
-    /// Chooses the replier for requests that arrive while the group is idle. Called every tick.
-    ///
-    /// `service_wait` is how long entries wait for execution on this node.
+    /// Chooses the replier for requests that arrive while the group is idle. `service_wait` is how
+    /// long entries wait for execution on this node.
     pub(crate) fn choose_first_replier(
         &mut self,
         now: Instant,
         service_wait: Duration,
         raft: &Consensus,
     ) {
-        let first = self.followers().first_to_answer(
-            now,
-            self.orderer.repliers().first(),
-            service_wait,
-            raft,
-        );
-        self.orderer.repliers_mut().set_first(first);
+        let current = self.orderer.repliers().first();
+        let replier = self
+            .followers()
+            .first_to_answer(now, current, service_wait, raft);
+        self.orderer.repliers_mut().set_first(replier);
     }
 
     pub(crate) fn retransmit_unacknowledged(&mut self, cx: &mut Context<'_>) {
@@ -566,7 +562,6 @@ impl Leader {
     }
 
     /// Records an acknowledgement from the current term, and returns the one to pass on to Raft.
-    ///
     /// Returns `None` if it points beyond the log or `from` isn't a follower.
     pub(crate) fn record_ack(
         &mut self,
@@ -581,7 +576,7 @@ impl Leader {
             return None;
         }
 
-        let counted = self
+        let ack_for_raft = self
             .replicator
             .record_ack(now, self.time(now), from, ack, cx.raft)?;
 
@@ -598,16 +593,14 @@ impl Leader {
                 .record_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
         }
 
-        Some(counted)
+        Some(ack_for_raft)
     }
 
-    /// Retains the log after `index` while a follower receives the snapshot at that index.
-    ///
-    /// If those entries are already gone, the follower will be told to fetch a newer snapshot.
+    /// Retains the log after `index`, if it still exists, while a follower receives the snapshot at
+    /// that index.
     pub(crate) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
-        if index + 1 >= raft.log().oldest()
-            && raft.peer(from).is_some_and(|(matched, _)| matched < index)
-        {
+        let has_later_entries = index + 1 >= raft.log().oldest();
+        if has_later_entries && raft.peer(from).is_some_and(|(matched, _)| matched < index) {
             self.replicator.hold(from, index);
         }
     }
@@ -623,9 +616,8 @@ impl Leader {
         cx: &mut Context<'_>,
     ) -> Option<AppendAck> {
         let applied = self.followers().get(from)?.reported().applied();
-        if cx.raft.log().term_at(installed.index) == Some(installed.term)
-            || mutated!(InstalledBelieved)
-        {
+        let matches_log = cx.raft.log().term_at(installed.index) == Some(installed.term);
+        if matches_log || mutated!(InstalledBelieved) {
             return Some(AppendAck {
                 matched: installed.index,
                 applied,
@@ -643,7 +635,6 @@ impl Leader {
         None
     }
 
-    /// When to retry arming the aggregator, or when the expected AggCommit is overdue.
     pub(crate) fn aggregator_due(&self, raft: &Consensus) -> Option<Instant> {
         self.aggregation.next_due(raft)
     }
@@ -657,30 +648,30 @@ impl Leader {
     pub(crate) fn record_figures(
         &mut self,
         arm: u64,
-        figures: &MemberProgress,
+        progress: &MemberProgress,
         peers: &Peers,
         cx: &mut Context<'_>,
     ) -> bool {
-        if figures.id == self.config.me || !self.aggregation.accept_figures(arm, figures, peers, cx)
+        if progress.id == self.config.me
+            || !self.aggregation.accept_figures(arm, progress, peers, cx)
         {
             return false;
         }
 
         let Some(is_new) =
             self.replicator
-                .record_figures(figures.id, figures.matched, figures.applied)
+                .record_figures(progress.id, progress.matched, progress.applied)
         else {
             return false;
         };
 
         self.orderer
             .repliers_mut()
-            .applied(cx.now, figures.id.node(), figures.applied);
+            .applied(cx.now, progress.id.node(), progress.applied);
         is_new
     }
 }
 
-/// Direct reads.
 impl Leader {
     pub(crate) fn read_indexes(&self) -> &ReadIndexes {
         &self.read_indexes
@@ -707,40 +698,50 @@ impl Leader {
     pub(crate) fn advance_reads(&mut self, cx: &mut Context<'_>) -> Option<ReadIndex> {
         let followers = self.replicator.followers();
         let Context { now, raft, .. } = *cx;
-        // Without this check, rounds that are never confirmed would keep the followers from
-        // electing a leader that does have a quorum. See
-        // docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
+        // Don't start rounds without a quorum, because they would keep the followers from electing
+        // another leader. See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
         let has_quorum = || followers.heard_quorum(now, self.config.timing.election_min(), raft);
         self.read_indexes.advance(has_quorum, followers, cx)
     }
 }
 
-/// Upgrades.
 impl Leader {
     /// Returns the pending upgrade, if any member supports a newer service version or format.
-    ///
-    /// The leader itself counts as ready only if it `agrees`.
-    pub(crate) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
+    pub(crate) fn upgrade(
+        &self,
+        now: Instant,
+        leader_agrees: bool,
+        raft: &Consensus,
+    ) -> Option<Upgrade> {
         let settings = raft.settings();
         if settings.service_version() == 0 {
             return None;
         }
 
-        let own = Offer {
-            fingerprint: if agrees { self.offer.fingerprint } else { 0 },
+        let own_offer = Offer {
+            fingerprint: if leader_agrees {
+                self.offer.fingerprint
+            } else {
+                0
+            },
             ..self.offer
         };
-        let awaited = raft.membership().awaited.iter();
-        let members = std::iter::once((self.config.me.node(), Some(own)))
+        let awaited_nodes = raft.membership().awaited.iter();
+        let offers = std::iter::once((self.config.me.node(), Some(own_offer)))
             .chain(self.followers().offers(now))
-            .chain(awaited.map(|node| (*node, None)));
-        Upgrade::find(&settings.service, settings.is_upgrade_held, members)
+            .chain(awaited_nodes.map(|node| (*node, None)));
+        Upgrade::find(&settings.service, settings.is_upgrade_held, offers)
     }
 
     /// Returns whether an upgrade is ready, and otherwise logs any change in what blocks it. Called
     /// every tick.
-    pub(crate) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
-        let Some(upgrade) = self.upgrade(now, agrees, raft) else {
+    pub(crate) fn watch_upgrade(
+        &mut self,
+        now: Instant,
+        leader_agrees: bool,
+        raft: &Consensus,
+    ) -> bool {
+        let Some(upgrade) = self.upgrade(now, leader_agrees, raft) else {
             return false;
         };
         if upgrade.is_ready() {
@@ -759,18 +760,17 @@ impl Leader {
 
 /// Leadership transfer. Each method returns the member that should take over, if any.
 impl Leader {
-    /// Detects that this leader misses the clients' multicast, and learns of most requests only
-    /// from followers.
     pub(crate) fn watch_for_deafness(
         &mut self,
         election: &mut Election,
         cx: &mut Context<'_>,
     ) -> Option<MemberId> {
-        self.health.watch_for_deafness(&self.config, election, cx)
+        self.health
+            .watch_for_deafness(&self.config, self.client_packets, election, cx)
     }
 
-    /// Detects that this leader's disk or service hangs, or that its disk is much slower than its
-    /// followers'. The successor must be ahead of the leader's `applied` index.
+    /// Returns a successor that has applied more than `applied`, if this leader's disk or service
+    /// hangs or its disk is much slower than its followers'.
     pub(crate) fn watch_for_standstill(
         &mut self,
         applied: LogIndex,
@@ -782,20 +782,26 @@ impl Leader {
             .membership()
             .voters()
             .filter_map(|id| self.followers().get(id));
-        let ahead = followers
+        let follower_applied = followers
             .map(|follower| follower.reported().applied())
             .max()
             .unwrap_or(0);
 
         let time = self.time(now);
-        let best = self.followers().most_applied(now, raft);
-        let successor = best.map(|best| best.member);
-        let standstill =
-            self.health
-                .standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
+        let candidate = self.followers().most_applied(now, raft);
+        let candidate_id = candidate.map(|candidate| candidate.member);
+        let standstill = self.health.standstill(
+            time,
+            &self.config.timing,
+            applied,
+            follower_applied,
+            candidate_id,
+            cx,
+        )?;
 
-        let best = best.filter(|best| best.applied > applied)?;
-        if self.health.begin_transfer(now) {
+        let successor = candidate.filter(|candidate| candidate.applied > applied)?;
+        let should_log = self.health.begin_transfer(now);
+        if should_log {
             let what = match standstill {
                 Standstill::Hang => "the leader's disk or service is stalled",
                 Standstill::SlowDisk => {
@@ -804,7 +810,7 @@ impl Leader {
             };
             tracing::warn!(
                 node = %self.config.me.node(),
-                to = %best.member.node(),
+                to = %successor.member.node(),
                 applied,
                 commit = raft.commit(),
                 "{what}; transferring leadership"
@@ -812,16 +818,16 @@ impl Leader {
         }
 
         cx.counters().leadership_transferred_hang += 1;
-        Some(best.member)
+        Some(successor.member)
     }
 
     /// Chooses a successor because this leader's service state has diverged.
     ///
     /// A leader that diverged during its term hands over immediately. One that was elected without
     /// usable state waits for a follower to get ahead of `applied`, or else a fully diverged
-    /// cluster would pass leadership around on every tick.
+    /// cluster would change leaders on every tick.
     ///
-    /// That wait is limited to [`UNSOUND_LEADS_FOR`] because the followers may be stuck on an entry
+    /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck on an entry
     /// that panics, which an operator can skip only if the leader is stuck on it too.
     pub(crate) fn abdicate(
         &self,
@@ -829,15 +835,15 @@ impl Leader {
         applied: LogIndex,
         raft: &Consensus,
     ) -> Option<MemberId> {
-        let best = self.followers().most_applied(now, raft)?;
+        let successor = self.followers().most_applied(now, raft)?;
         if raft.is_transferring() {
             return None;
         }
 
-        let was_sound = raft.log().term_at(applied) == Some(raft.term());
+        let has_applied_in_term = raft.log().term_at(applied) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
-        if was_sound || best.applied > applied || has_waited {
-            Some(best.member)
+        if has_applied_in_term || successor.applied > applied || has_waited {
+            Some(successor.member)
         } else {
             None
         }

@@ -25,13 +25,11 @@ use crate::requests::unordered::Waiting;
 /// Bytes of unapplied requests allowed in the log beyond the remaining quota.
 const QUOTA_OVERSHOOT: u64 = 1 << 20;
 
-/// The leader's request queue and replier assignments.
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
     /// Requests waiting for a log entry, queued fairly among client keys.
     pending: FairQueue<PendingRequest>,
-    /// Requests that this leader missed, and knows only from ForwardIds.
     by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     /// Index of the term's first entry. `window` doesn't cover earlier ones.
@@ -57,7 +55,6 @@ impl PendingRequest {
     }
 }
 
-/// Entries ready to be proposed.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) entries: Vec<AppendEntry>,
@@ -65,7 +62,6 @@ pub(super) struct Batch {
     pub(super) is_stalled: bool,
 }
 
-/// The leader's position in the log at the start of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     pub(super) last: LogIndex,
@@ -74,15 +70,14 @@ pub(super) struct Position {
     pub(super) time: Instant,
 }
 
-/// The properties of an entry that affect the choice of its replier.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
     /// The client's address, if the request is a write.
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader missed the request. It might then also miss the client's requests for the
-    /// rest of a large reply, so a follower is preferred.
+    /// Whether the leader missed the request. If so, it may also miss the client's requests for the
+    /// rest of a large reply, so a follower should reply.
     is_unheard: bool,
     is_link_full: bool,
 }
@@ -97,7 +92,6 @@ impl Need {
     };
 }
 
-/// Why a waiting request must not be ordered.
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
     /// The client has timed out, or will before the request is executed. See
@@ -164,7 +158,6 @@ impl Orderer {
         }
     }
 
-    /// Queue length, including requests whose bodies have since been evicted.
     pub(super) fn pending(&self) -> usize {
         self.pending.len()
     }
@@ -184,7 +177,6 @@ impl Orderer {
         self.time_needed = backlog.time_needed(unapplied);
     }
 
-    /// Queues a request. `is_by_forward_ids` means that the leader knows it only from a follower.
     pub(crate) fn push(&mut self, queued: Queued, is_by_forward_ids: bool) {
         let request = PendingRequest {
             identity: queued.identity,
@@ -245,18 +237,18 @@ impl Orderer {
     /// Creates entries for the requests at the front of the queue, and assigns their repliers.
     pub(super) fn next_batch(
         &mut self,
-        at: Position,
+        position: Position,
         followers: &Followers,
         intake: &Intake,
         backlog: &mut Backlog,
         bodies: &Bodies,
         cx: &Context<'_>,
     ) -> Batch {
-        self.window.applied(at.applied);
-        let bytes_max = self.window_bytes_max(at.applied, intake);
+        self.window.applied(position.applied);
+        let bytes_max = self.window_bytes_max(position.applied, intake);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
 
-        let mut last = at.last;
+        let mut last = position.last;
         let mut entries = Vec::with_capacity(count_max);
         while entries.len() < count_max
             && let Some(&request) = self.pending.get(entries.len())
@@ -269,9 +261,11 @@ impl Orderer {
                 break;
             }
 
-            let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, at.time);
+            let mut entry =
+                intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, position.time);
             let len = waiting.body.len();
-            let is_window_full = last - at.applied >= self.config.limits.window_entries_max as u64
+            let is_window_full = last - position.applied
+                >= self.config.limits.window_entries_max as u64
                 || !self.window.fits(len, bytes_max);
             if is_window_full && !mutated!(WindowUnbounded) {
                 return Batch {
@@ -280,7 +274,7 @@ impl Orderer {
                 };
             }
 
-            let need = Need {
+            let needs = Need {
                 writer: if entry.read_only {
                     None
                 } else {
@@ -291,7 +285,8 @@ impl Orderer {
                 is_unheard: self.by_forward_ids.contains(&request.identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
-            let Some(replier) = self.announce(cx.now, need, Position { last, ..at }, followers)
+            let Some(replier) =
+                self.announce(cx.now, needs, Position { last, ..position }, followers)
             else {
                 return Batch {
                     entries,
@@ -335,8 +330,8 @@ impl Orderer {
 
     /// Returns the reason, if any, why a request must no longer be ordered.
     ///
-    /// The estimated execution delay is capped at four times the request's wait so far, so that a
-    /// bad estimate never drops a request that has just arrived or has a distant deadline.
+    /// The estimated execution delay is capped relative to the wait so far, so that a bad estimate
+    /// never drops a request that has just arrived or has a distant deadline.
     #[inline]
     fn unorderable(
         &self,
@@ -346,13 +341,13 @@ impl Orderer {
     ) -> Option<Unorderable> {
         let now = cx.now;
         let waited = now.since(waiting.at);
-        let needed = if self.time_needed.is_zero() {
+        let execution_delay = if self.time_needed.is_zero() {
             Duration::ZERO
         } else {
             self.time_needed.min(waited * 4)
         };
 
-        if now + needed >= waiting.arrival.deadline {
+        if now + execution_delay >= waiting.arrival.deadline {
             Some(Unorderable::Late)
         } else if cx.raft.settings().revokes(waiting.head.key) {
             guard!("order-with-revoked-key");
@@ -369,33 +364,34 @@ impl Orderer {
     pub(super) fn announce(
         &mut self,
         now: Instant,
-        need: Need,
-        at: Position,
+        needs: Need,
+        position: Position,
         followers: &Followers,
     ) -> Option<NodeId> {
         let me = self.config.me.node();
-        let is_window_open = at.last - at.applied < self.config.limits.window_entries_max as u64;
+        let is_window_open =
+            position.last - position.applied < self.config.limits.window_entries_max as u64;
         let is_spread = self.config.mode.is_spread();
         let can_reply = |node| {
             if node == me {
                 is_window_open
             } else {
-                is_spread && followers.can_reply(now, node, at.last)
+                is_spread && followers.can_reply(now, node, position.last)
             }
         };
 
-        let preferred = if need.is_unheard {
+        let preferred = if needs.is_unheard {
             self.repliers
-                .choose(now, need.writer, |node| node != me && can_reply(node))
-        } else if need.is_link_full {
+                .choose(now, needs.writer, |node| node != me && can_reply(node))
+        } else if needs.is_link_full {
             self.repliers.choose_in_turn(can_reply)
         } else {
             None
         };
-        let replier = preferred.or_else(|| self.repliers.choose(now, need.writer, can_reply))?;
+        let replier = preferred.or_else(|| self.repliers.choose(now, needs.writer, can_reply))?;
 
         self.repliers
-            .announce(replier, at.last + 1, need.operations, need.reads);
+            .announce(replier, position.last + 1, needs.operations, needs.reads);
         Some(replier)
     }
 
@@ -448,7 +444,6 @@ impl Orderer {
     }
 }
 
-/// Tracks the size of the bodies that are ordered but not yet applied.
 #[derive(Debug, Default)]
 struct ByteWindow {
     /// In log order.
@@ -474,7 +469,6 @@ impl ByteWindow {
         self.sum += len;
     }
 
-    /// Releases the bodies up to and including `index`.
     fn applied(&mut self, index: LogIndex) {
         while let Some(body) = self.bodies.front()
             && body.index <= index
@@ -484,7 +478,6 @@ impl ByteWindow {
         }
     }
 
-    /// Releases the bodies from `first` on.
     fn retract(&mut self, first: LogIndex) {
         self.bodies.retain(|body| body.index < first);
         self.sum = self.bodies.iter().map(|body| body.len).sum();

@@ -22,23 +22,19 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(2);
 /// Limit on queries awaiting a quorum, sized for nine nodes and a one-second round trip.
 const QUERIES_MAX: usize = 4608;
 
-/// Unanswered read index queries, and the rounds that confirm them.
 #[derive(Debug)]
 pub(crate) struct ReadIndexes {
     me: MemberId,
     /// Oldest first.
     waiting: VecDeque<Waiting>,
-    /// The latest round started, or 0.
     round: u64,
     /// When that round times out, unless a quorum has confirmed it.
     round_deadline: Option<Instant>,
-    /// The latest round that each follower has confirmed.
     confirmed: BTreeMap<MemberId, u64>,
     /// Highest read index of any query. Beyond the log while a read is waiting for a new entry.
     highest: LogIndex,
     /// Highest read index sent to a follower.
     sent: LogIndex,
-    /// Index of the last empty entry proposed for reads.
     proposed: LogIndex,
 }
 
@@ -64,13 +60,13 @@ impl ReadIndexes {
         }
     }
 
-    /// Assigns a read index to a query, and queues it for confirmation. `time` is the log time.
+    /// Assigns a read index to a query, and queues it until a quorum confirms this leader's term.
     pub(super) fn handle_query(
         &mut self,
         from: MemberId,
         process: u32,
         query: ReadQuery,
-        time: Instant,
+        log_time: Instant,
         cx: &mut Context<'_>,
     ) {
         // The commit index could be too low, since a follower can commit and answer a write before
@@ -93,9 +89,10 @@ impl ReadIndexes {
             process,
             query: query.number,
             index,
-            time,
+            time: log_time,
         };
 
+        // Queries from one process for the same round share a reply.
         let earlier = self
             .waiting
             .iter_mut()
@@ -138,44 +135,46 @@ impl ReadIndexes {
         cx: &mut Context<'_>,
     ) -> Option<ReadIndex> {
         let mut replies = self.release(cx.raft);
-        let own = replies
+        let own_reply = replies
             .iter()
             .position(|reply| reply.node == self.me.node())
-            .map(|at| replies.swap_remove(at));
+            .map(|position| replies.swap_remove(position));
         for reply in &replies {
             self.sent = self.sent.max(reply.index);
         }
 
-        if self.is_confirmed(self.round, self.me, cx.raft)
-            || self.round_deadline.is_some_and(|at| at <= cx.now)
-        {
+        let is_round_over = self.is_confirmed(self.round, self.me, cx.raft)
+            || self
+                .round_deadline
+                .is_some_and(|deadline| deadline <= cx.now);
+        if is_round_over {
             self.round_deadline = None;
         }
 
-        let mut round = None;
+        let mut new_round = None;
         if self.round_deadline.is_none() && self.needs_round() && may_start_round() {
             self.round += 1;
             self.round_deadline = Some(cx.now + ROUND_TIMEOUT);
             cx.counters().read_rounds_started += 1;
-            round = Some(self.round);
+            new_round = Some(self.round);
         }
 
-        let only_receiver = match (round, &replies[..]) {
-            (None, []) => return own,
+        let sole_recipient = match (new_round, &replies[..]) {
+            (None, []) => return own_reply,
             (None, [reply]) => Some(reply.node),
             _ => None,
         };
         let message = Message::ReadRound(ReadRound {
-            round,
+            round: new_round,
             commit: cx.raft.commit(),
             replies,
         });
-        match only_receiver {
+        match sole_recipient {
             Some(node) => cx.send(node, &message),
             None => followers.send_to_group(&message, cx),
         }
 
-        own
+        own_reply
     }
 
     /// Removes the confirmed queries, and returns the latest reply for each node.
@@ -186,9 +185,13 @@ impl ReadIndexes {
             if !self.is_confirmed(round, from, raft) && !mutated!(ReadIndexBeforeQuorum) {
                 return true;
             }
-            match replies.iter_mut().find(|other| other.node == reply.node) {
-                Some(other) if other.process == reply.process && other.query > reply.query => {}
-                Some(other) => *other = reply,
+            match replies
+                .iter_mut()
+                .find(|existing| existing.node == reply.node)
+            {
+                Some(existing)
+                    if existing.process == reply.process && existing.query > reply.query => {}
+                Some(existing) => *existing = reply,
                 None => replies.push(reply),
             }
             false
@@ -229,7 +232,6 @@ impl ReadIndexes {
         !self.waiting.is_empty()
     }
 
-    /// Latest start time of a round that is waiting for its predecessor.
     pub(crate) fn next_round(&self) -> Option<Instant> {
         if self.needs_round() {
             self.round_deadline
@@ -253,12 +255,10 @@ impl ReadIndexes {
         self.proposed = index;
     }
 
-    /// Whether a follower that was last `told` an older commit index needs `commit` to answer its
-    /// reads.
-    ///
-    /// Only the highest read index is tracked, so reads with a lower one may wait for it too.
-    pub(super) fn is_commit_awaited(&self, told: LogIndex, commit: LogIndex) -> bool {
-        told < self.sent && self.sent <= commit
+    /// Whether a follower that knows only `notified_commit` needs `commit` to answer its reads.
+    /// Only the highest read index is tracked, so lower ones may wait for it too.
+    pub(super) fn is_commit_awaited(&self, notified_commit: LogIndex, commit: LogIndex) -> bool {
+        notified_commit < self.sent && self.sent <= commit
     }
 
     pub(super) fn set_members(&mut self, members: &[MemberId]) {

@@ -35,27 +35,23 @@ impl Offer {
 /// A pending upgrade. Its `Display` output says what it is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
-    /// The newest offer of any member.
     newest: Offer,
     offered_by: NodeId,
     /// Members that don't match `newest` yet, with their offers (`None` if silent).
     outdated: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
-    /// Whether only the format changes.
     keeps_version: bool,
 }
 
 impl Upgrade {
     /// Returns the upgrade to the newest offer, if any is newer than the `active` version or
-    /// format.
-    ///
-    /// `is_held` means that an operator has put upgrades on hold.
+    /// format. `is_held` means that an operator has put upgrades on hold.
     pub(super) fn find(
         active: &Descriptor,
         is_held: bool,
-        members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
+        offers: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
-        let (offered_by, newest) = members
+        let (offered_by, newest) = offers
             .clone()
             .filter_map(|(node, offer)| Some((node, offer?)))
             .filter(|(_, offer)| offer.version > active.version() || offer.format > active.format())
@@ -64,7 +60,7 @@ impl Upgrade {
             })?;
 
         let is_ready = |offer: Offer| offer == newest && offer.fingerprint != 0;
-        let outdated = members
+        let outdated = offers
             .filter(|(_, offer)| !offer.is_some_and(is_ready))
             .collect();
 
@@ -77,7 +73,6 @@ impl Upgrade {
         })
     }
 
-    /// The target service version.
     pub(crate) fn version(&self) -> u32 {
         self.newest.version
     }
@@ -91,7 +86,6 @@ impl Upgrade {
         }
     }
 
-    /// Whether the leader may propose the upgrade.
     pub(crate) fn is_ready(&self) -> bool {
         self.outdated.is_empty() && !self.is_held
     }

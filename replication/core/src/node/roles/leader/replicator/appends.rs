@@ -31,10 +31,8 @@ impl Entries {
         }
     }
 
-    /// Splits the range into Appends of up to `budget` bytes of entries each, stopping at
-    /// `bytes_max`.
-    ///
-    /// `has_inline_body` selects the requests whose bodies are sent inline.
+    /// Splits the range into Appends, each with up to `budget` bytes of entries from one term. The
+    /// last Append may exceed `bytes_max`.
     pub(super) fn into_appends(
         self,
         budget: usize,
@@ -44,8 +42,8 @@ impl Entries {
         let Self { range, bytes_max } = self;
         let log = raft.log();
         let mut appends: Vec<Append> = Vec::with_capacity(1);
-        let mut len = 0;
-        let mut total = 0;
+        let mut append_len = 0;
+        let mut total_len = 0;
 
         for index in log.oldest().max(*range.start())..=*range.end() {
             let Some(record) = log.read(index) else { break };
@@ -58,12 +56,12 @@ impl Entries {
             };
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
 
-            let fits = appends
+            let is_same_term = appends
                 .last()
-                .is_some_and(|append| append.entries_term == record.term)
-                && len + item_len <= budget;
-            if !fits {
-                if total >= bytes_max {
+                .is_some_and(|append| append.entries_term == record.term);
+            let fits_last_append = is_same_term && append_len + item_len <= budget;
+            if !fits_last_append {
+                if total_len >= bytes_max {
                     break;
                 }
 
@@ -72,12 +70,12 @@ impl Entries {
                 append.entries_term = record.term;
                 append.entries.0.reserve(remaining.min(budget / item_len));
                 appends.push(append);
-                len = 0;
-                total += APPEND_LEN;
+                append_len = 0;
+                total_len += APPEND_LEN;
             }
 
-            len += item_len;
-            total += item_len;
+            append_len += item_len;
+            total_len += item_len;
             if let Some(append) = appends.last_mut() {
                 append.entries.0.push(AppendEntry {
                     entry: record.entry,
@@ -90,7 +88,6 @@ impl Entries {
     }
 }
 
-/// Builds an empty Append that follows index `prev`.
 pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
     let prev_term = raft.log().term_at(prev).unwrap_or(0);
     Append {
@@ -115,7 +112,6 @@ pub(super) fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
     out.packet_max().saturating_sub(overhead)
 }
 
-/// Whether every retransmission of this entry includes its body.
 pub(super) fn is_retransmitted_with(record: &LogRecord, config: &NodeConfig) -> bool {
     config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
 }

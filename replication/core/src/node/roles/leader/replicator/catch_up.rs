@@ -26,7 +26,6 @@ const WAIT_FIRST: Duration = Duration::from_millis(250);
 /// redundant. Fewer could just mean a lost arrival report.
 const OVERTAKEN_MIN: u32 = 3;
 
-/// Flow control for the Appends unicast to one lagging follower.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     flow: Flow,
@@ -36,7 +35,6 @@ pub(super) struct CatchUp {
     unacknowledged: VecDeque<Unacknowledged>,
     /// Total bytes in `unacknowledged`, which the follower may have to buffer behind a gap.
     unacknowledged_len: usize,
-    /// Highest index ever sent.
     highest: LogIndex,
     /// When the latest Append to arrive was sent.
     arrived_sent: Instant,
@@ -44,7 +42,6 @@ pub(super) struct CatchUp {
     round_trip: Option<Duration>,
     /// When each gap was last repaired, keyed by the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
-    /// Send time of the latest acknowledged repair.
     acknowledged_repair: Instant,
     /// When a gap last caused all later entries to be resent.
     restarted_at: Option<Instant>,
@@ -89,16 +86,15 @@ impl CatchUp {
         }
     }
 
-    /// Size of the congestion window in bytes.
     pub(super) fn window(&self) -> usize {
         self.flow.size()
     }
 
-    /// Bytes that may be sent now to a follower that can buffer `held_max` bytes.
-    pub(super) fn available(&self, held_max: usize) -> usize {
+    /// Bytes that may be sent now to a follower that can buffer `buffer_len` bytes.
+    pub(super) fn available(&self, buffer_len: usize) -> usize {
         self.flow
             .available()
-            .min(held_max.saturating_sub(self.unacknowledged_len))
+            .min(buffer_len.saturating_sub(self.unacknowledged_len))
     }
 
     /// Time without an arrival report after which the Appends in flight count as lost.
@@ -107,12 +103,10 @@ impl CatchUp {
             .map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
     }
 
-    /// Whether any catch-up Append is still unacknowledged.
     pub(super) fn is_active(&self) -> bool {
         !self.unacknowledged.is_empty()
     }
 
-    /// The latest round-trip time, or zero before the first sample.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.unwrap_or_default()
     }
@@ -169,21 +163,23 @@ impl CatchUp {
             return false;
         }
 
-        let mut end = matched;
+        let mut delivered_up_to = matched;
         let mut queueing = Queueing::None;
-        if let Ok(position) = self
+        let reported = self
             .in_flight
-            .binary_search_by_key(&arrived, |sent| sent.last)
-        {
+            .binary_search_by_key(&arrived, |sent| sent.last);
+        if let Ok(position) = reported {
             let sent = self.in_flight[position];
-            end = end.max(sent.last);
+            delivered_up_to = delivered_up_to.max(sent.last);
             if !sent.is_retransmitted {
                 queueing = Queueing::observe(&mut self.path, now, now.since(sent.at));
             }
         }
 
-        let count = self.in_flight.partition_point(|sent| sent.last <= end);
-        for sent in self.in_flight.drain(..count) {
+        let delivered_count = self
+            .in_flight
+            .partition_point(|sent| sent.last <= delivered_up_to);
+        for sent in self.in_flight.drain(..delivered_count) {
             self.flow.arrived(now, sent.at, sent.len, queueing);
             self.arrived_sent = sent.at;
 
@@ -197,7 +193,7 @@ impl CatchUp {
             self.round_trip = Some(round_trip);
         }
 
-        count > 0
+        delivered_count > 0
     }
 
     /// Forgets the repairs and unacknowledged Appends that `matched` covers.
@@ -240,11 +236,8 @@ impl CatchUp {
     /// retransmit.
     ///
     /// Followers repeat their reports, so this returns `None` within `wait` of the previous repair
-    /// or [restart](Self::record_restart). As in RACK (RFC 8985), a repair counts as lost as soon
-    /// as a later one is acknowledged.
-    ///
-    /// A gap grows with each Append that the follower drops. Any prefix whose repairs may still
-    /// arrive is skipped, and the new repair supersedes the others.
+    /// or [restart](Self::record_restart). As in RACK (RFC 8985), a repair counts as lost once a
+    /// later one is acknowledged.
     pub(super) fn begin_repair(
         &mut self,
         now: Instant,
@@ -260,17 +253,19 @@ impl CatchUp {
             return None;
         }
 
-        let arriving = self
+        // A gap grows with each Append that the follower drops. Skip the prefix whose repairs may
+        // still arrive, and replace the other repairs with this one.
+        let pending_repairs = self
             .repairs
             .range(prev + 1..last)
-            .take_while(|(_, at)| may_arrive(at));
-        let repaired = arriving.last().map_or(prev, |(end, _)| *end);
+            .take_while(|(_, sent_at)| may_arrive(sent_at));
+        let repaired_up_to = pending_repairs.last().map_or(prev, |(end, _)| *end);
 
-        while let Some((&end, _)) = self.repairs.range(repaired + 1..last).next() {
+        while let Some((&end, _)) = self.repairs.range(repaired_up_to + 1..last).next() {
             self.repairs.remove(&end);
         }
         self.repairs.insert(last, now);
-        Some(repaired)
+        Some(repaired_up_to)
     }
 
     /// Records that all unacknowledged entries are being resent, which repairs every gap.
@@ -278,7 +273,6 @@ impl CatchUp {
         self.restarted_at = Some(now);
     }
 
-    /// Shrinks the congestion window after the loss of `append`.
     pub(super) fn lost(&mut self, now: Instant, append: &Append) {
         self.flow.lost(now, self.arrived_sent, append.encoded_len());
     }

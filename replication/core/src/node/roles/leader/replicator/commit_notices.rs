@@ -16,7 +16,6 @@ pub(super) struct CommitNotices {
 }
 
 impl CommitNotices {
-    /// Records the indexes carried by a shared Append.
     pub(super) fn record_append(&mut self, commit: LogIndex, persisted: LogIndex) {
         self.announced_commit = commit;
         self.announced_persisted = persisted;
@@ -25,14 +24,14 @@ impl CommitNotices {
     /// Sends a commit notice if a node is waiting for an index that the followers don't know yet.
     pub(super) fn send(
         &mut self,
-        announced: LogIndex,
+        aggregator_commit: LogIndex,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
         followers: &Followers,
         cx: &mut Context<'_>,
     ) {
         let commit = cx.raft.commit();
-        // Every follower has already seen what the aggregator `announced`.
-        self.announced_commit = self.announced_commit.max(announced.min(commit));
+        // Every follower has already seen the aggregator's commit index.
+        self.announced_commit = self.announced_commit.max(aggregator_commit.min(commit));
         if commit <= self.announced_commit || followers.in_step() == 0 {
             return;
         }

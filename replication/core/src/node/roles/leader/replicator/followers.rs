@@ -14,7 +14,6 @@ use crate::node::context::Context;
 use crate::node::output::Destination;
 use crate::node::roles::leader::upgrade::Offer;
 
-/// One [`Progress`] for each member other than the leader.
 #[derive(Debug)]
 pub(crate) struct Followers {
     config: Arc<NodeConfig>,
@@ -24,7 +23,6 @@ pub(crate) struct Followers {
     all: Vec<Progress>,
 }
 
-/// A possible target for a leadership transfer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Successor {
     pub(crate) member: MemberId,
@@ -101,24 +99,21 @@ impl Followers {
 }
 
 impl Followers {
-    /// Followers that have acknowledged anything within `within`.
     pub(crate) fn acknowledging(
         &self,
         now: Instant,
-        within: Duration,
+        timeout: Duration,
     ) -> impl Iterator<Item = MemberId> {
         self.iter()
-            .filter(move |follower| follower.is_fresh(now, within))
+            .filter(move |follower| follower.is_fresh(now, timeout))
             .map(|follower| follower.member())
     }
 
-    /// Whether a quorum, including the leader, was heard within `within`.
-    ///
-    /// Followers that haven't acknowledged yet count as heard at the election, when a majority
-    /// voted.
-    pub(crate) fn heard_quorum(&self, now: Instant, within: Duration, raft: &Consensus) -> bool {
+    /// Whether a quorum, including the leader, was heard within `timeout`. Followers that haven't
+    /// acknowledged yet count as heard at the election.
+    pub(crate) fn heard_quorum(&self, now: Instant, timeout: Duration, raft: &Consensus) -> bool {
         let is_heard =
-            |follower: &Progress| now.since(follower.heard().unwrap_or(self.elected)) <= within;
+            |follower: &Progress| now.since(follower.heard().unwrap_or(self.elected)) <= timeout;
         raft.membership()
             .is_quorum(|id| id == self.config.me || self.get(id).is_some_and(is_heard))
     }
@@ -126,11 +121,11 @@ impl Followers {
     /// Whether a follower may still be running: it was heard within an election timeout, or is too
     /// new to tell.
     pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
-        let heard = self
+        let last_heard_at = self
             .get(member)
             .and_then(Progress::heard)
             .unwrap_or(self.changed_at);
-        now.since(heard) <= self.config.timing.election_min()
+        now.since(last_heard_at) <= self.config.timing.election_min()
     }
 
     /// Each follower's offer, or `None` if it has been silent for an election timeout and so may
@@ -139,10 +134,10 @@ impl Followers {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
-        let within = self.config.timing.election_min();
+        let timeout = self.config.timing.election_min();
         self.iter().map(move |follower| {
             let node = follower.member().node();
-            let is_fresh = follower.is_fresh(now, within);
+            let is_fresh = follower.is_fresh(now, timeout);
             match follower.reported().offer() {
                 Some(offer) if !guard!("offer-of-silent-member", !is_fresh) => (node, Some(offer)),
                 _ => (node, None),
@@ -190,13 +185,11 @@ impl Followers {
         })
     }
 
-    /// Returns the node whose reply would reach the client first in an idle group.
+    /// Returns the node whose reply would reach the client first in an idle group. `service_wait`
+    /// is how long entries wait for execution on the leader.
     ///
-    /// `service_wait` is how long entries wait for execution on the leader.
-    ///
-    /// With three voters, a follower can commit as soon as the Append arrives, half a round trip
-    /// before the leader. Durable followers first have to learn that the leader has persisted the
-    /// entry, so then the leader always wins. See
+    /// With three voters, a follower commits half a round trip before the leader, unless it must
+    /// first learn that a durable leader has persisted the entry. See
     /// docs/internals/protocol/normal-case.md#order-and-replier.
     pub(crate) fn first_to_answer(
         &self,
@@ -216,29 +209,30 @@ impl Followers {
         let voters = self
             .keeping_up(now)
             .filter(|follower| raft.membership().may_lead(follower.member()));
-        let measured = voters
+        let round_trips = voters
             .filter_map(|follower| Some((follower, follower.timer().round_trip().smoothed()?)));
-        let own = measured
+        let leader_delay = round_trips
             .clone()
             .map(|(_, round_trip)| round_trip + service_wait)
             .min();
-        let others = measured.map(|(follower, round_trip)| {
+        let follower_delays = round_trips.map(|(follower, round_trip)| {
             let delay = round_trip / 2 + follower.reported().service_wait();
             (follower.member().node(), delay)
         });
 
         // Favor the previous choice, since every switch wakes a node whose reply path is cold.
-        let favored = |(node, delay): &(NodeId, Duration)| {
+        let biased_delay = |(node, delay): &(NodeId, Duration)| {
             if *node == previous {
                 *delay * 7 / 8
             } else {
                 *delay
             }
         };
-        own.map(|delay| (me, delay))
+        leader_delay
+            .map(|delay| (me, delay))
             .into_iter()
-            .chain(others)
-            .min_by_key(favored)
+            .chain(follower_delays)
+            .min_by_key(biased_delay)
             .map_or(me, |(node, _)| node)
     }
 
@@ -251,12 +245,10 @@ impl Followers {
             .min()
     }
 
-    /// Number of followers in step.
     pub(crate) fn in_step(&self) -> usize {
         self.iter().filter(|follower| follower.is_in_step()).count()
     }
 
-    /// Whether multicast has persistently failed to reach a follower.
     pub(crate) fn has_deaf_follower(&self) -> bool {
         self.iter().any(|follower| follower.reach().is_deaf())
     }

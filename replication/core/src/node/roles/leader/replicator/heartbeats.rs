@@ -15,7 +15,6 @@ use crate::node::output::Destination;
 use crate::node::replica::Replica;
 use crate::node::roles::election::Election;
 
-/// Decides whether the leader sends a heartbeat, and who must answer it.
 #[derive(Debug)]
 pub(super) struct Heartbeats {
     is_due: bool,
@@ -23,7 +22,6 @@ pub(super) struct Heartbeats {
     answered_at_commit: Option<LogIndex>,
     /// The last tick at which a quorum had been heard.
     quorum_at: Instant,
-    /// Whether the leader has gone too long without hearing a quorum.
     is_cut_off: bool,
 }
 
@@ -41,7 +39,7 @@ impl Heartbeats {
         self.is_due = true;
     }
 
-    /// Counts a tick towards the time without a quorum.
+    /// Updates whether the leader is cut off from its quorum. Called every tick.
     pub(super) fn count_silence(
         &mut self,
         now: Instant,
@@ -65,37 +63,24 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat carrying the log time `time`, if one is due.
+    /// Sends a heartbeat if one is due.
     pub(super) fn send(
         &mut self,
-        time: Instant,
+        log_time: Instant,
         followers: &mut Followers,
         config: &NodeConfig,
         cx: &mut Context<'_>,
     ) {
+        let is_due = std::mem::take(&mut self.is_due);
         // A cut-off leader goes quiet, so that the followers it still reaches can elect one that
         // has a quorum.
-        if !std::mem::take(&mut self.is_due) || followers.is_empty() || self.is_cut_off {
+        if !is_due || followers.is_empty() || self.is_cut_off {
             return;
         }
         cx.counters().heartbeats_sent += 1;
 
-        // Under load, followers that acknowledge entries may skip every second reply. But a lost
-        // reply mustn't make one look silent, and after a lost Append only unanswered heartbeats
-        // reveal a multicast failure.
-        let is_prompt = |follower: &Progress| {
-            follower.reach().has_answered() && !follower.timer().has_retransmitted()
-        };
         let commit = cx.raft.commit();
-        let timing = &config.timing;
-        let is_optional = self
-            .answered_at_commit
-            .is_some_and(|before| before < commit)
-            && followers
-                .iter()
-                .all(|follower| !follower.is_in_step() || is_prompt(follower))
-            && timing.fresh > timing.tick * 4 * Timing::HEARTBEAT_TICKS as u32;
-
+        let is_optional = self.can_skip_replies(commit, followers, &config.timing);
         self.answered_at_commit = if is_optional { None } else { Some(commit) };
 
         let heartbeat = Heartbeat {
@@ -103,7 +88,7 @@ impl Heartbeats {
             is_optional,
             last: cx.raft.log().last(),
             commit,
-            time,
+            time: log_time,
         };
         cx.out.send_to(
             Destination::Group,
@@ -129,5 +114,26 @@ impl Heartbeats {
                 cx.send(follower.member().node(), &copy);
             }
         }
+    }
+    /// Whether followers that are acknowledging entries may leave the next heartbeat unanswered,
+    /// which is allowed for every second one.
+    fn can_skip_replies(&self, commit: LogIndex, followers: &Followers, timing: &Timing) -> bool {
+        let has_committed_since = self
+            .answered_at_commit
+            .is_some_and(|previous| previous < commit);
+        if !has_committed_since {
+            return false;
+        }
+
+        // After a lost Append, only unanswered heartbeats reveal a multicast failure.
+        let is_prompt = |follower: &Progress| {
+            follower.reach().has_answered() && !follower.timer().has_retransmitted()
+        };
+        let are_all_prompt = followers
+            .iter()
+            .all(|follower| !follower.is_in_step() || is_prompt(follower));
+
+        // Losing the next reply must not make a follower look silent.
+        are_all_prompt && timing.fresh > timing.tick * 4 * Timing::HEARTBEAT_TICKS as u32
     }
 }

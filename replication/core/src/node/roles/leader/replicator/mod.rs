@@ -3,20 +3,11 @@
 //! A follower is *in step* if it has been sent the entire log, and then receives new entries
 //! through a shared Append. Other followers catch up by unicast: Raft probes for the last common
 //! entry, and the rest follows as fast as the [`catch_up`] window allows. Only the gaps that a
-//! follower reports are retransmitted. Entries that exist only in the WAL are sent once they have
-//! been read back.
+//! follower reports are retransmitted.
 //!
-//! | Component | Decides |
-//! |---|---|
-//! | [`Replicator`] | What the shared Append carries, and in which order the others send |
-//! | [`Heartbeats`] | Whether to send a heartbeat, and who must answer it |
-//! | [`CommitNotices`] | Whether the commit index needs its own message |
-//! | [`Followers`] | Whether there is a quorum, and which follower can reply or lead |
-//! | [`Progress`] | Whether one follower is in step, and what to unicast to it |
-//! | [`SnapshotFloor`] | Which snapshot a follower needs |
-//!
-//! Each `Progress` owns a retransmission [`timer`], a [`catch_up`] window, its multicast [`reach`]
-//! and the follower's [`reported`] state. See docs/internals/protocol/normal-case.md#append and
+//! [`Followers`] holds one [`Progress`] per follower, which owns its retransmission [`timer`], its
+//! catch-up window, its multicast [`reach`] and its [`reported`] state. See
+//! docs/internals/protocol/normal-case.md#append and
 //! docs/internals/protocol/loss.md#lost-or-reordered-append.
 
 mod appends;
@@ -64,7 +55,6 @@ pub(crate) struct Replicator {
     snapshot_floor: SnapshotFloor,
 }
 
-/// Membership and acknowledgements.
 impl Replicator {
     /// Creates the state for a new term, whose first entry is at `last`.
     pub(crate) fn new(
@@ -115,7 +105,6 @@ impl Replicator {
         }
     }
 
-    /// Tracks how long the leader has gone without hearing a quorum. Called every tick.
     pub(crate) fn count_silence(
         &mut self,
         now: Instant,
@@ -126,20 +115,20 @@ impl Replicator {
             .count_silence(now, self.config.me, &self.followers, election, replica);
     }
 
-    /// Records an acknowledgement that arrived at log time `time`, and returns the one to pass to
-    /// Raft. Returns `None` if `from` isn't a follower.
+    /// Records an acknowledgement, and returns the one to pass to Raft, or `None` if `from` isn't a
+    /// follower.
     pub(crate) fn record_ack(
         &mut self,
         now: Instant,
-        time: Instant,
+        log_time: Instant,
         from: MemberId,
         ack: &AppendAck,
         raft: &Consensus,
     ) -> Option<AppendAck> {
-        let elected = self.followers.elected();
+        let elected_at = self.followers.elected();
         self.followers
             .get_mut(from)?
-            .record_ack(now, time, elected, ack, &self.config);
+            .record_ack(now, log_time, elected_at, ack, &self.config);
 
         // Once the logs are known to match, a rejection only reports a gap, which we repair
         // ourselves. Raft would go back to probing, at one datagram per round trip.
@@ -175,14 +164,10 @@ impl Replicator {
         matched: LogIndex,
         applied: LogIndex,
     ) -> Option<bool> {
-        Some(
-            self.followers
-                .get_mut(from)?
-                .record_figures(matched, applied),
-        )
+        let follower = self.followers.get_mut(from)?;
+        Some(follower.record_figures(matched, applied))
     }
 
-    /// Adopts the match index that Raft has recorded for `from`.
     pub(crate) fn sync_match_index(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
         if let Some((matched, _)) = raft.peer(from)
             && let Some(follower) = self.followers.get_mut(from)
@@ -191,7 +176,6 @@ impl Replicator {
         }
     }
 
-    /// Retains the log after `index` while `member` receives the snapshot at that index.
     pub(crate) fn hold(&mut self, member: MemberId, index: LogIndex) {
         if let Some(follower) = self.followers.get_mut(member) {
             follower.hold(index);
@@ -216,9 +200,7 @@ impl Replicator {
     }
 }
 
-/// Sending.
 impl Replicator {
-    /// Schedules a heartbeat for the end of the current batch of inputs.
     pub(crate) fn schedule_heartbeat(&mut self) {
         self.heartbeats.schedule();
     }
@@ -230,15 +212,14 @@ impl Replicator {
         }
     }
 
-    /// Sends any probes, new entries, commit notice and heartbeat that are due. `time` is the log
-    /// time.
+    /// Sends any probes, new entries, commit notice and heartbeat that are due.
     ///
-    /// `is_awaited(told, commit)` reports whether a node is waiting for entries between the last
-    /// announced commit index and the current one.
+    /// `is_commit_awaited(old, new)` tells whether a node is waiting for entries between those two
+    /// commit indexes.
     pub(crate) fn replicate(
         &mut self,
-        time: Instant,
-        is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
+        log_time: Instant,
+        is_commit_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
         aggregation: &mut Aggregation,
         cx: &mut Context<'_>,
     ) {
@@ -256,10 +237,14 @@ impl Replicator {
         for follower in self.followers.iter_mut() {
             follower.catch_up(&self.config, cx);
         }
-        self.commit_notices
-            .send(aggregation.announced(), is_awaited, &self.followers, cx);
+        self.commit_notices.send(
+            aggregation.announced(),
+            is_commit_awaited,
+            &self.followers,
+            cx,
+        );
         self.heartbeats
-            .send(time, &mut self.followers, &self.config, cx);
+            .send(log_time, &mut self.followers, &self.config, cx);
     }
 
     /// Retransmits overdue entries, in a shared Append if several followers need them and otherwise
@@ -270,34 +255,33 @@ impl Replicator {
         cx: &mut Context<'_>,
     ) {
         let mut shared = Vec::new();
-        let mut single = Vec::new();
+        let mut unicast = Vec::new();
         for follower in self.followers.iter_mut() {
             let Some(entries) = follower.take_overdue(&self.config, cx) else {
                 continue;
             };
-            let group = if follower.is_in_step() {
-                &mut shared
+            if follower.is_in_step() {
+                shared.push((follower.member(), entries));
             } else {
-                &mut single
-            };
-            group.push((follower.member(), entries));
+                unicast.push((follower.member(), entries));
+            }
         }
         if shared.len() == 1 {
-            single.append(&mut shared);
+            unicast.append(&mut shared);
         }
 
-        for (member, entries) in single {
+        for (member, entries) in unicast {
             if let Some(follower) = self.followers.get_mut(member) {
                 follower.retransmit(entries, &self.config, cx);
             }
         }
 
         let members: Vec<MemberId> = shared.iter().map(|(member, _)| *member).collect();
-        if let Some(entries) = shared
+        let merged = shared
             .into_iter()
             .map(|(_, entries)| entries)
-            .reduce(Entries::merge)
-        {
+            .reduce(Entries::merge);
+        if let Some(entries) = merged {
             let is_receiver = |follower: &Progress| members.contains(&follower.member());
             // Retransmissions are never armed, so that they don't depend on the aggregator.
             self.send_entries(is_receiver, entries, 0, aggregation, cx);
@@ -312,6 +296,7 @@ impl Replicator {
         self.retransmit_unacknowledged(aggregation, cx);
     }
 
+    /// Sends the entries up to `last` to the followers that are in step.
     fn send_new_entries(
         &mut self,
         last: LogIndex,

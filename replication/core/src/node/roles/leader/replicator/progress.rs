@@ -22,12 +22,13 @@ use crate::node::output::status::PeerStatus;
 /// as much.
 const SHORT_BODY_MAX: usize = 128;
 
-/// The leader's view of one follower in the current term.
+/// A byte limit that allows exactly one Append, because the limit is only checked between Appends.
+const SINGLE_APPEND: usize = 1;
+
 #[derive(Debug)]
 pub(crate) struct Progress {
     member: MemberId,
     reach: Reach,
-    /// When the follower last acknowledged in this term.
     heard: Option<Instant>,
     /// Start of the current period of uninterrupted contact. The follower has probably missed
     /// earlier requests.
@@ -41,7 +42,6 @@ pub(crate) struct Progress {
     in_step: bool,
     timer: RetransmitTimer,
     catch_up: CatchUp,
-    /// Whether the follower needs entries that have been compacted.
     needs_snapshot: bool,
     /// Index of the snapshot being transferred, after which the log is retained.
     hold: Option<LogIndex>,
@@ -93,7 +93,6 @@ impl Progress {
         self.in_step
     }
 
-    /// The index after which the log is retained for this follower.
     pub(super) fn held(&self) -> Option<LogIndex> {
         self.hold
     }
@@ -110,16 +109,14 @@ impl Progress {
         &mut self.reach
     }
 
-    /// Whether the follower has acknowledged within `fresh`.
-    pub(super) fn is_fresh(&self, now: Instant, fresh: Duration) -> bool {
-        self.heard.is_some_and(|heard| now.since(heard) <= fresh)
+    pub(super) fn is_fresh(&self, now: Instant, timeout: Duration) -> bool {
+        self.heard.is_some_and(|heard| now.since(heard) <= timeout)
     }
 
-    pub(super) fn keeps_up(&self, now: Instant, fresh: Duration) -> bool {
-        self.in_step && self.is_fresh(now, fresh)
+    pub(super) fn keeps_up(&self, now: Instant, timeout: Duration) -> bool {
+        self.in_step && self.is_fresh(now, timeout)
     }
 
-    /// Whether the follower still has to fetch a large body that it missed.
     fn is_fetching(&self) -> bool {
         self.fetched > self.matched
     }
@@ -153,16 +150,13 @@ impl Progress {
     }
 }
 
-/// Acknowledgements.
 impl Progress {
-    /// Records an acknowledgement before Raft counts it. `time` is the log time.
-    ///
-    /// A follower that hasn't been heard yet counts as silent since `elected`.
+    /// Records an acknowledgement before Raft counts it.
     pub(super) fn record_ack(
         &mut self,
         now: Instant,
-        time: Instant,
-        elected: Instant,
+        log_time: Instant,
+        elected_at: Instant,
         ack: &AppendAck,
         config: &NodeConfig,
     ) {
@@ -176,7 +170,9 @@ impl Progress {
             fresh
         };
 
-        if now.since(self.heard.unwrap_or(elected)) > silence_max || self.present_since > now {
+        let was_silent = now.since(self.heard.unwrap_or(elected_at)) > silence_max;
+        let had_exited = self.present_since > now;
+        if was_silent || had_exited {
             self.present_since = now;
             // The path may have changed, so the congestion window no longer applies.
             if !self.in_step {
@@ -189,7 +185,7 @@ impl Progress {
         if let Some(is_deaf) = self.reach.acknowledged(ack) {
             log_reach(config.me.node(), self.member.node(), is_deaf);
         }
-        self.reported.update(time, ack);
+        self.reported.update(log_time, ack);
     }
 
     /// Reacts to `ack` after Raft has counted it, by repairing a gap, offering a snapshot or
@@ -208,27 +204,27 @@ impl Progress {
         self.acknowledged(cx.now, matched, ack.arrived);
 
         let next = raft.next(self.member);
-        let first = if next == Some(1) {
+        let first_sendable = if next == Some(1) {
             floor.index(raft, None) + 1
         } else {
             raft.log().oldest()
         };
 
-        // The entries needed next, or by the next probe, have been compacted.
-        let is_out_of_reach = next.is_some_and(|next| next < first);
-        let needed_snapshot = self.needs_snapshot;
-        self.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
+        let is_next_compacted = next.is_some_and(|next| next < first_sendable);
+        let already_needed_snapshot = self.needs_snapshot;
+        self.needs_snapshot =
+            matched + 1 < first_sendable && (is_next_compacted || already_needed_snapshot);
 
         // Notify the follower when it first falls behind, and then once per heartbeat.
-        let must_send_behind = self.needs_snapshot && (ack.heartbeat || !needed_snapshot);
+        let must_send_behind = self.needs_snapshot && (ack.heartbeat || !already_needed_snapshot);
 
-        // A restarted follower can't commit its entries until it learns in this term that its log
-        // matches, which takes an empty Append if there are no new ones. Ignore a single low
-        // acknowledgement, as it may just have been reordered.
-        let is_less =
+        // A restarted follower can't commit until an Append, even an empty one, shows that its log
+        // matches. Wait for a second low acknowledgement, as the first may just have been
+        // reordered.
+        let has_regressed =
             is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
-        let needs_append = is_less && self.acknowledged_less && matched + 1 >= first;
-        self.acknowledged_less = is_less;
+        let needs_append = has_regressed && self.acknowledged_less && matched + 1 >= first_sendable;
+        self.acknowledged_less = has_regressed;
 
         if !is_replicating {
             self.fall_out_of_step();
@@ -249,7 +245,8 @@ impl Progress {
     /// `arrived`.
     pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) {
         self.timer.end_sample(now, matched);
-        if self.catch_up.acknowledged(now, matched, arrived) || matched > self.matched {
+        let has_window_advanced = self.catch_up.acknowledged(now, matched, arrived);
+        if has_window_advanced || matched > self.matched {
             self.matched = self.matched.max(matched);
             if self.matched < self.sent {
                 self.start_waiting(now);
@@ -279,13 +276,11 @@ impl Progress {
         self.fall_out_of_step();
     }
 
-    /// Retains the log after `index` while the follower receives the snapshot at that index.
     pub(super) fn hold(&mut self, index: LogIndex) {
         self.hold = Some(index);
     }
 }
 
-/// Entries in flight.
 impl Progress {
     pub(super) fn was_sent(&mut self, now: Instant, last: LogIndex) {
         self.sent = self.sent.max(last);
@@ -302,10 +297,12 @@ impl Progress {
         last: LogIndex,
         config: &NodeConfig,
     ) {
-        if self.in_step
-            && (!self.is_fresh(now, config.timing.fresh)
-                || last - self.matched > config.limits.in_step_entries_max)
-        {
+        if !self.in_step {
+            return;
+        }
+
+        let is_silent = !self.is_fresh(now, config.timing.fresh);
+        if is_silent || last - self.matched > config.limits.in_step_entries_max {
             self.fall_out_of_step();
         }
     }
@@ -328,8 +325,8 @@ impl Progress {
         // Timeouts retransmit only from memory. Older entries are left to catch-up.
         let log = cx.raft.log();
         let needs_wal = self.in_step && log.is_only_in_wal(self.matched + 1);
-        if !self.is_fresh(now, config.timing.fresh) || self.matched + 1 < log.oldest() || needs_wal
-        {
+        let is_silent = !self.is_fresh(now, config.timing.fresh);
+        if is_silent || self.matched + 1 < log.oldest() || needs_wal {
             // Catch-up resumes once a silent follower is heard again.
             self.fall_out_of_step();
             return None;
@@ -351,15 +348,19 @@ impl Progress {
         self.timer.back_off(now);
         let is_catching_up = !self.in_step && self.catch_up.is_active();
 
-        // The catch-up window resends the Appends in flight. Of those that did arrive, one is
-        // enough to make the follower request its missing bodies again.
+        // The catch-up window resends the Appends in flight.
         if let Some(prev) = self.catch_up.timed_out(now)
             && !self.in_step
         {
             self.sent = prev.max(self.matched);
         }
 
-        if is_catching_up { 1 } else { flow::INITIAL }
+        // Resending one Append that did arrive makes the follower request its missing bodies again.
+        if is_catching_up {
+            SINGLE_APPEND
+        } else {
+            flow::INITIAL
+        }
     }
 
     /// Switches the follower to catch-up, starting from its last acknowledged entry because later
@@ -372,7 +373,6 @@ impl Progress {
         self.catch_up.go_back(self.matched);
     }
 
-    /// The retransmission timeout.
     fn timeout(&self) -> Duration {
         let timeout = self.timer.round_trip().timeout();
         if self.catch_up.is_active() {
@@ -382,18 +382,16 @@ impl Progress {
         }
     }
 
-    /// Restarts the retransmission timer.
     fn start_waiting(&mut self, now: Instant) {
-        let min = if self.in_step {
+        let timeout_min = if self.in_step {
             Duration::ZERO
         } else {
             self.catch_up.timeout()
         };
-        self.timer.start(now, self.timeout().max(min));
+        self.timer.start(now, self.timeout().max(timeout_min));
     }
 }
 
-/// Unicast messages.
 impl Progress {
     pub(super) fn schedule_probe(&mut self, prev: LogIndex) {
         self.probe_due = Some(prev);
@@ -417,7 +415,7 @@ impl Progress {
 
         let entries = Entries {
             range: prev + 1..=raft.log().last(),
-            bytes_max: 1,
+            bytes_max: SINGLE_APPEND,
         };
         let budget = entries_budget(config, cx.out);
         let appends = entries.into_appends(
@@ -466,17 +464,17 @@ impl Progress {
         };
         let appends = self.build_appends(entries, config, cx);
 
-        let end = appends.last().map(Append::last);
-        let is_near = last - matched <= limits.in_step_entries_max
+        let last_to_send = appends.last().map(Append::last);
+        let is_nearly_caught_up = last - matched <= limits.in_step_entries_max
             && !self.is_fetching()
             && !log.is_only_in_wal(matched + 1);
-        if end.unwrap_or(self.sent) == last && is_near {
+        if last_to_send.unwrap_or(self.sent) == last && is_nearly_caught_up {
             self.in_step = true;
             self.hold = None;
         }
 
-        if let Some(end) = end {
-            self.was_sent(now, end);
+        if let Some(last_to_send) = last_to_send {
+            self.was_sent(now, last_to_send);
         }
         for append in appends {
             self.catch_up
@@ -500,12 +498,17 @@ impl Progress {
     pub(super) fn send_behind(&mut self, floor: &SnapshotFloor, cx: &mut Context<'_>) {
         // A transfer can take a long time. Its snapshot stays useful as long as the WAL continues
         // from it.
-        let held = self.hold.filter(|held| held + 1 >= cx.raft.log().oldest());
-        let min = floor.index(cx.raft, held);
-        self.hold(min);
+        let retained_after = self
+            .hold
+            .filter(|index| index + 1 >= cx.raft.log().oldest());
+        let min_index = floor.index(cx.raft, retained_after);
+        self.hold(min_index);
 
         cx.counters().snapshots_offered += 1;
-        cx.send(self.member.node(), &Message::Behind(Behind { min }));
+        cx.send(
+            self.member.node(),
+            &Message::Behind(Behind { min: min_index }),
+        );
     }
 
     pub(super) fn send(&self, append: Append, cx: &mut Context<'_>) {
@@ -528,21 +531,21 @@ impl Progress {
 
         // A follower that is catching up also receives the shared Appends, and reports everything
         // before them as a gap, even entries that are in flight or unsent.
-        let end = gap
+        let gap_end = gap
             .index
             .min(self.catch_up.in_flight_after().unwrap_or(self.sent));
 
         // A failed lookup starts reading the entry from the WAL, in time for the next report.
-        let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
-        if prev >= end || is_unread() {
+        let is_awaiting_wal = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
+        if prev >= gap_end || is_awaiting_wal() {
             return;
         }
 
-        let wait = self.timeout();
-        let Some(repaired) = self.catch_up.begin_repair(now, prev, end, wait) else {
+        let timeout = self.timeout();
+        let Some(repaired_up_to) = self.catch_up.begin_repair(now, prev, gap_end, timeout) else {
             return;
         };
-        let range = repaired + 1..=end.min(prev + config.limits.catch_up_entries_max);
+        let range = repaired_up_to + 1..=gap_end.min(prev + config.limits.catch_up_entries_max);
         let entries = Entries {
             range,
             bytes_max: self.catch_up.window(),
@@ -554,14 +557,17 @@ impl Progress {
                 self.catch_up.lost(now, append);
             }
         }
-        if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) {
+
+        let covers_gap =
+            prev + 1 >= log.oldest() && appends.last().map(Append::last) == Some(gap_end);
+        if !covers_gap {
             self.catch_up.record_restart(now);
             self.fall_out_of_step();
             return;
         }
 
         self.timer.record_retransmission();
-        if repaired == self.matched {
+        if repaired_up_to == self.matched {
             self.start_waiting(now);
         }
         for append in appends {
@@ -585,9 +591,10 @@ impl Progress {
         let kept_for = config.bodies_kept_for();
 
         let has_inline_body = |index, record: &LogRecord| {
-            let is_old = raft.log().is_only_in_wal(index);
-            let is_missed =
-                is_old || record.at < self.present_since || now.since(record.at) >= kept_for;
+            let is_only_in_wal = raft.log().is_only_in_wal(index);
+            let is_missed = is_only_in_wal
+                || record.at < self.present_since
+                || now.since(record.at) >= kept_for;
             if record.body.len() > PIECE_LEN {
                 if is_missed {
                     self.fetched = self.fetched.max(index);
@@ -596,23 +603,22 @@ impl Progress {
             }
 
             // The follower's own copy may expire while it fetches earlier bodies.
-            let is_waiting = self.is_fetching();
-            let is_short = !self.in_step && record.body.len() <= SHORT_BODY_MAX;
+            let may_expire = self.is_fetching();
+            let is_small = !self.in_step && record.body.len() <= SHORT_BODY_MAX;
 
             // Other nodes may have dropped the entries retained for a snapshot transfer, so the
             // follower couldn't fetch those bodies from them.
             is_retransmitted_with(record, config)
                 || self.hold.is_some()
                 || is_missed
-                || is_waiting
-                || is_short
+                || may_expire
+                || is_small
         };
 
         entries.into_appends(entries_budget(config, cx.out), has_inline_body, raft)
     }
 }
 
-/// Logs that multicast has stopped or resumed reaching `member`.
 fn log_reach(me: NodeId, member: NodeId, is_deaf: bool) {
     if is_deaf {
         tracing::warn!(

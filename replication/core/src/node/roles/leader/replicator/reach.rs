@@ -10,17 +10,14 @@ const COPY_AFTER: u32 = 1;
 /// Unanswered multicast heartbeats beyond which multicast is considered lost.
 const LOST_AFTER: u32 = 5;
 /// Consecutive replies to only the unicast copy that prove unicast to be better. This rules out
-/// congestion, which drops both alike and which more copies would make worse.
+/// congestion, which drops both alike.
 const PROVED_AFTER: u32 = 3;
-/// Consecutive replies to only the unicast copy after which the operator is warned.
 const WARN_AFTER: u32 = 20;
 
-/// Tracks whether multicast reaches one follower.
 #[derive(Debug)]
 pub(super) struct Reach {
     /// Heartbeats since the follower last answered a multicast one.
     since_group: u32,
-    /// Whether the follower has answered a multicast heartbeat in this term.
     has_worked: bool,
     /// Heartbeats since the last acknowledgement of any kind.
     since_any: u32,
@@ -47,7 +44,6 @@ impl Reach {
         self.since_group > COPY_AFTER
     }
 
-    /// Whether the follower has answered the last counted heartbeat.
     pub(super) fn has_answered(&self) -> bool {
         self.since_group == 0
     }
@@ -55,8 +51,10 @@ impl Reach {
     /// Whether to unicast all group messages, because the follower is alive but multicast isn't
     /// known to reach it.
     pub(super) fn needs_copies(&self) -> bool {
-        let is_proved = self.copies_answered >= PROVED_AFTER || !self.has_worked;
-        self.since_group > LOST_AFTER && self.since_any <= LOST_AFTER && is_proved
+        let is_multicast_lost = self.since_group > LOST_AFTER;
+        let is_alive = self.since_any <= LOST_AFTER;
+        let is_unicast_better = self.copies_answered >= PROVED_AFTER || !self.has_worked;
+        is_multicast_lost && is_alive && is_unicast_better
     }
 
     /// Whether multicast has been failing for long enough to warn the operator.

@@ -9,7 +9,6 @@ use crate::message::AppendAck;
 use crate::node::roles::clocks::Reading;
 use crate::node::roles::leader::upgrade::Offer;
 
-/// The latest values that a follower has reported in this term.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     applied: LogIndex,
@@ -42,10 +41,9 @@ impl Reported {
         self.offer
     }
 
-    /// Records an acknowledgement that arrived at log time `time`.
-    pub(super) fn update(&mut self, time: Instant, ack: &AppendAck) {
+    pub(super) fn update(&mut self, log_time: Instant, ack: &AppendAck) {
         if ack.clock > 0 && (ack.heartbeat || self.clock.is_none()) {
-            self.clock = Some(Reading::new(ack.clock, time));
+            self.clock = Some(Reading::new(ack.clock, log_time));
         }
         if ack.heartbeat {
             self.service_wait = Duration::from_micros(ack.service_wait_us.into());

@@ -13,14 +13,12 @@ use crate::id::LogIndex;
 pub(super) struct RetransmitTimer {
     /// `None` while stopped.
     due: Option<Instant>,
-    /// The current timeout.
     wait: Duration,
     /// Time from an Append to its acknowledgement, including the follower's disk write.
     round_trip: RoundTrip,
     sample: Option<Sample>,
 }
 
-/// The entry whose acknowledgement is being timed.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     index: LogIndex,
@@ -30,11 +28,11 @@ struct Sample {
 
 impl RetransmitTimer {
     pub(super) fn new(timing: &Timing) -> Self {
-        let min = timing.append_retry_min;
+        let timeout_min = timing.append_retry_min;
         Self {
             due: None,
-            wait: min,
-            round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
+            wait: timeout_min,
+            round_trip: RoundTrip::new(timeout_min * 4, timeout_min, timing.append_retry_max),
             sample: None,
         }
     }
@@ -65,7 +63,6 @@ impl RetransmitTimer {
         self.due = None;
     }
 
-    /// Makes the timer expire now, if it is running.
     pub(super) fn expire(&mut self, now: Instant) {
         if self.is_running() {
             self.due = Some(now);
