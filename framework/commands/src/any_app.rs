@@ -121,9 +121,7 @@ pub struct AnyApp {
     pub examine: fn() -> Vec<Finding>,
     /// A front end for `up` to start along with the nodes.
     pub front_end: Option<FrontEnd>,
-    /// The default codec, determined by the trait that the service implements.
     codec: Codec,
-    /// Set if the service has a [`JsonForm`].
     json: Option<Codec>,
     audit_form: AuditForm,
     /// Generates random requests. `up` suggests one if `suggestion` is unset.
@@ -173,36 +171,37 @@ impl AnyApp {
         }
     }
 
-    /// Sets the random request generator, `draw`. `new` creates the service's initial state.
+    /// Sets the generator of random requests. `new_service` creates the service's initial state.
     ///
     /// Unless the service has [its own workload](Self::set_checked), `demo` sends these requests
     /// and checks the replies by replaying what the nodes executed.
     pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
         &mut self,
-        new: Arc<dyn Fn() -> S + Send + Sync>,
-        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+        new_service: Arc<dyn Fn() -> S + Send + Sync>,
+        generate: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) {
-        let draw: Draw = Arc::new(move |rng, client| {
-            let request = S::encode(draw(rng, client));
+        let generate: Draw = Arc::new(move |rng, client| {
+            let request = S::encode(generate(rng, client));
             (class::<K, S>(&request), request)
         });
-        self.requests = Some(Arc::clone(&draw));
+        self.requests = Some(Arc::clone(&generate));
 
-        let has_own_load = self.checked.is_some() && self.recording_factory.is_none();
-        if has_own_load {
+        let has_own_workload = self.checked.is_some() && self.recording_factory.is_none();
+        if has_own_workload {
             return;
         }
 
-        let new_recorded = Arc::clone(&new);
+        let new_recorded = Arc::clone(&new_service);
         self.recording_factory = Some(ServiceFactory::new(move || {
             Recorded::new(new_recorded().into_state_machine())
         }));
+
         self.checked = Some(Box::new(move |_| {
-            let new = Arc::clone(&new);
-            let replica = move || Replica::new(new().into_state_machine());
+            let new_service = Arc::clone(&new_service);
+            let new_replica = move || Replica::new(new_service().into_state_machine());
             Box::new(Replay::new(
-                Arc::clone(&draw),
-                replica,
+                Arc::clone(&generate),
+                new_replica,
                 request_text::<K, S>,
                 reply_text::<K, S>,
             ))
@@ -248,18 +247,21 @@ impl AnyApp {
             .trim_ascii_start()
             .first()
             .map_or(request.is_empty(), u8::is_ascii_graphic);
-        if is_text || request.starts_with("\u{feff}".as_bytes()) {
+        let has_byte_order_mark = request.starts_with("\u{feff}".as_bytes());
+
+        if is_text || has_byte_order_mark {
             self.codec()
         } else {
             &self.codec
         }
     }
 
-    /// Returns a formatter for writes executed under the version `active`.
+    /// Returns the formatter for writes executed under the service version `active`. It decodes
+    /// them only if this build is compatible with that version.
     pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
         // Across a migration, the same bytes may decode to a request that was never sent.
         let is_compatible =
-            (self.client_hello)().is_ok_and(|own| !matches!(own.fit(active), Fit::Foreign(_)));
+            (self.client_hello)().is_ok_and(|hello| !matches!(hello.fit(active), Fit::Foreign(_)));
         Auditor::new(if is_compatible {
             self.audit_form
         } else {
@@ -268,10 +270,7 @@ impl AnyApp {
     }
 
     /// Adds the service's name and message types to `options`, so that a cluster running a
-    /// different service rejects the client.
-    ///
-    /// # Errors
-    /// Fails if one of the service's types can't be encoded.
+    /// different service rejects the client. Fails if one of the types can't be encoded.
     pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
         options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
@@ -279,8 +278,8 @@ impl AnyApp {
     }
 
     /// Sets a `demo` workload that verifies replies itself, so the nodes don't record their writes.
-    pub fn set_checked(&mut self, new: NewCheckedLoad) {
-        self.checked = Some(new);
+    pub fn set_checked(&mut self, new_load: NewCheckedLoad) {
+        self.checked = Some(new_load);
         self.recording_factory = None;
     }
 
@@ -318,12 +317,13 @@ impl AnyApp {
         state: &mut StoredState,
     ) -> Result<(&'a Self, Arc<Descriptor>), String> {
         let apps = Vec::from_iter(apps);
-        let named = state
+        let matching_app = state
             .active_version()
             .and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
+        let candidates = matching_app.map_or(apps, |app| vec![app]);
 
         let mut first_error = None;
-        for app in named.map_or(apps, |app| vec![app]) {
+        for app in candidates {
             let config = app.offline_config(config);
             let loaded = TrialService::new(&app.factory, &config)
                 .and_then(|service| state.try_with(&config, node, &app.name, service));
@@ -338,7 +338,6 @@ impl AnyApp {
         Err(first_error.unwrap_or_else(|| "this binary has no such service".to_owned()))
     }
 
-    /// Returns the arguments of a command for the user to try on a new cluster.
     pub(crate) fn suggest(&self) -> String {
         self.suggestion
             .clone()
@@ -349,13 +348,15 @@ impl AnyApp {
     /// Returns a `call` with a short random request. Prefers a read, since the cluster may hold
     /// real data.
     fn sample_call(&self) -> Option<String> {
-        let draw = self.requests.as_ref()?;
+        const MAX_TEXT_LEN: usize = 100;
+
+        let generate = self.requests.as_ref()?;
         let mut rng = SmallRng::seed_from_u64(1);
         let samples = (0..SAMPLES).filter_map(|_| {
-            let (class, request) = draw(&mut rng, 0);
-            let text = (self.show_request)(&request)
-                .filter(|text| text.len() < 100 && !text.contains('\''))?;
-            Some((class, text))
+            let (class, request) = generate(&mut rng, 0);
+            let text = (self.show_request)(&request)?;
+            let is_easy_to_type = text.len() < MAX_TEXT_LEN && !text.contains('\'');
+            is_easy_to_type.then_some((class, text))
         });
         let (_, text) = samples.min_by_key(|(class, _)| *class != Class::Read)?;
 
@@ -368,12 +369,10 @@ impl AnyApp {
     }
 }
 
-/// Formats a request for display, as JSON if possible.
 fn request_text<K, S: Runnable<K>>(request: &[u8]) -> String {
     S::show_request(request).unwrap_or_else(|| S::request_text(request))
 }
 
-/// Formats a reply for display, as JSON if possible.
 fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
     let reply = Bytes::copy_from_slice(reply);
     match S::show_reply(&reply) {
@@ -386,7 +385,8 @@ fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
 
 fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
-    // If `classify` panics, only the cluster can confirm that the request has no effect.
+    // Treat a request that makes `classify` panic as a write, because only the cluster can confirm
+    // that it has no effect.
     std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request))
         .unwrap_or(Class::Write)
 }

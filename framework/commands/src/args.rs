@@ -67,12 +67,11 @@ pub enum DurabilityArg {
 }
 
 impl DurabilityArg {
-    /// Returns a parser that accepts every mode except `memory`.
     pub(crate) fn on_disk() -> impl TypedValueParser<Value = Self> {
-        let all = Self::value_variants()
+        let durable_modes = Self::value_variants()
             .iter()
             .filter(|durability| **durability != Self::Memory);
-        PossibleValuesParser::new(all.filter_map(Self::to_possible_value))
+        PossibleValuesParser::new(durable_modes.filter_map(Self::to_possible_value))
             .try_map(|name| Self::from_str(&name, false))
     }
 }

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use crate::output::to_hex;
 use crate::runnable::to_json;
 
-/// Converts a request or reply to JSON text, if possible.
 type Show = fn(&Bytes) -> Option<String>;
 
 /// Decoders for a service's writes and their replies.
@@ -24,12 +23,9 @@ pub struct AuditForm {
 }
 
 impl AuditForm {
-    /// Decodes nothing.
     pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None);
-    /// For a service with an unknown encoding, which may be text.
     pub(crate) const RAW: Self = Self::new(plain_text, plain_text);
 
-    /// Creates a form without idempotency keys.
     pub(crate) const fn new(request: Show, reply: Show) -> Self {
         Self {
             request,
@@ -55,7 +51,6 @@ pub(crate) struct Auditor {
 
 #[derive(Debug)]
 pub(crate) struct AuditedRequest {
-    /// Single-line JSON.
     pub(crate) json: String,
     pub(crate) idempotency_key: Option<String>,
 }
@@ -77,7 +72,6 @@ impl Auditor {
         }
     }
 
-    /// Formats a successful reply as single-line JSON.
     pub(crate) fn reply(&self, reply: &[u8]) -> String {
         show_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
     }

@@ -49,6 +49,7 @@ impl TrustArgs {
         })
     }
 
+    /// Loads the keys from `--key`, or else the configured key, unless `--trust` is set.
     pub(crate) fn load(&self, config: &ClusterConfig) -> Result<Trust, Failure> {
         if self.trust {
             return Ok(Trust::Everything);
@@ -61,19 +62,21 @@ impl TrustArgs {
         };
 
         // The configuration may belong to an unrelated cluster, so `insecure` doesn't imply trust.
-        let load = |source: KeySource| -> Result<_, Failure> {
+        let load_key = |source: KeySource| -> Result<_, Failure> {
             let keys = source
                 .peek()
                 .map_err(Failure::new)?
                 .ok_or_else(|| no_key(&source))?;
             Ok(TrustedKey { source, keys })
         };
-        let keys = sources.into_iter().map(load).collect::<Result<_, _>>()?;
+        let keys = sources
+            .into_iter()
+            .map(load_key)
+            .collect::<Result<_, _>>()?;
         Ok(Trust::SignedWith(keys))
     }
 }
 
-/// Which files a command accepts.
 pub(crate) enum Trust {
     Everything,
     /// Files signed with any of these keys. Never empty.
@@ -109,6 +112,7 @@ impl Trust {
         };
         let verify = |key: &TrustedKey| key.keys.verify_backup(path);
 
+        // If no key matches, report the error for the last one.
         let (last, others) = trusted.split_last().expect("there is at least one key");
         if let Some(key) = others.iter().find(|key| verify(key).is_ok()) {
             return Ok(Some(&key.source));
@@ -133,11 +137,11 @@ impl Verifier for Trust {
     }
 }
 
-/// Reloads the keys for every signature, because they may be rotated while an archiver runs.
+/// A signer that reloads the keys for every signature, because they may be rotated while an
+/// archiver runs.
 pub(crate) struct CurrentKeys(pub(crate) KeySource);
 
 impl CurrentKeys {
-    /// Returns a `Trust` that accepts whatever these keys sign.
     pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
         let keys = self.0.load().map_err(key_error)?;
         let Some(keys) = keys.filter(Keys::can_sign_backups) else {
@@ -171,14 +175,14 @@ fn key_error(error: impl std::error::Error + Send + Sync + 'static) -> ArchiveEr
 }
 
 fn no_key(source: &KeySource) -> Failure {
-    let what = match source.path() {
+    let message = match source.path() {
         Some(key_file) => format!(
             "cannot verify the backup: there is no key file {}",
             key_file.display()
         ),
         None => "cannot verify the backup: the configuration has no key".to_owned(),
     };
-    Failure::new(what)
+    Failure::new(message)
         .todo("Pass the key file of the cluster that was backed up with --key, or use --trust.")
 }
 
@@ -201,13 +205,15 @@ pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, Of
     let bar = ProgressBar::new("loading", opened.info.len);
     let state = Box::new(ProgressReader {
         inner: opened.state,
-        read: 0,
+        bytes_read: 0,
         bar,
         stop: Arc::clone(stop),
     });
     Ok(Opened { state, ..opened })
 }
 
+/// Converts an error from loading `backup` into a message for the user. If `stop` is set, reports
+/// the interruption instead.
 pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineError) -> Failure {
     if stop.load(Ordering::Relaxed) {
         return Failure::new(ArchiveError::Interrupted);
@@ -227,8 +233,10 @@ pub(crate) const TMPDIR_ADVICE: &str =
 /// Prints a note if the archive in `directory` continues past `backup`.
 pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
     let archive = Archive::list(&files(), directory).ok();
-    let last = archive.and_then(|archive| Some(archive.history(backup.cluster)?.last()));
-    if let Some(last) = last.filter(|last| *last > backup.info.index) {
+    let last_archived = archive.and_then(|archive| Some(archive.history(backup.cluster)?.last()));
+    if let Some(last) = last_archived
+        && last > backup.info.index
+    {
         tell(format_args!(
             "note: this backup ends at entry {}, but the archive continues to entry {last}. \
              Use `hovercraft cluster replay` to write a backup that includes the later entries",
@@ -239,7 +247,7 @@ pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
 
 struct ProgressReader {
     inner: Box<dyn Read + Send>,
-    read: u64,
+    bytes_read: u64,
     bar: ProgressBar,
     stop: Arc<AtomicBool>,
 }
@@ -251,13 +259,12 @@ impl Read for ProgressReader {
         }
 
         let len = self.inner.read(buffer)?;
-        self.read += len as u64;
-        self.bar.set(self.read);
+        self.bytes_read += len as u64;
+        self.bar.set(self.bytes_read);
         Ok(len)
     }
 }
 
-/// Describes a backup by its path, cluster, log index, service and time.
 pub(crate) fn describe(backup: &Backup) -> String {
     let label = match &backup.label {
         Some(label) => format!(

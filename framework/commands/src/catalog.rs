@@ -22,7 +22,6 @@ pub struct Catalog {
     pub commands: Vec<Command>,
 }
 
-/// Set once, at startup.
 pub(crate) static CATALOG: OnceLock<Catalog> = OnceLock::new();
 
 /// Returns the running application's catalog.
@@ -41,7 +40,6 @@ impl Catalog {
             .or(self.apps.first())
     }
 
-    /// Returns the service called `name`, or all services if `name` is `None`.
     pub(crate) fn apps_named(
         &'static self,
         name: Option<&str>,

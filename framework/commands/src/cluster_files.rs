@@ -21,25 +21,24 @@ pub struct ClusterFiles {
     path: PathBuf,
     /// A lock on the directory itself, so that a crash can't leave a stale lock file.
     lock: File,
-    /// Whether to remove the directory too.
     created: bool,
 }
 
 impl ClusterFiles {
     /// Creates and locks the directory, removing any files left by a cluster that was killed.
     pub fn take(path: &Path) -> Result<Self, Failure> {
-        let cannot = |what: &str, error: io::Error| {
+        let io_failure = |action: &str, error: io::Error| {
             Failure::new(format!(
-                "cannot {what} the directory {}: {error}",
+                "cannot {action} the directory {}: {error}",
                 path.display()
             ))
             .means("The cluster keeps its configuration and logs there.")
             .todo("Choose another directory with --dir DIRECTORY.")
         };
-        let created = !trusted::check(path).map_err(|error| cannot("use", error))?;
-        trusted::create_directory(path).map_err(|error| cannot("create", error))?;
+        let is_new = !trusted::check(path).map_err(|error| io_failure("use", error))?;
+        trusted::create_directory(path).map_err(|error| io_failure("create", error))?;
 
-        let lock = File::open(path).map_err(|error| cannot("open", error))?;
+        let lock = File::open(path).map_err(|error| io_failure("open", error))?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(lock.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
             return Err(Failure::new(format!(
@@ -54,19 +53,19 @@ impl ClusterFiles {
         }
 
         // We got the lock, so any files are left over from a cluster that was killed.
-        let leftover = !created && fs::symlink_metadata(path.join(CONFIG_NAME)).is_ok();
-        let place = Self {
+        let has_leftovers = !is_new && fs::symlink_metadata(path.join(CONFIG_NAME)).is_ok();
+        let files = Self {
             path: path.to_owned(),
             lock,
-            created: created || leftover || path == default_directory(),
+            created: is_new || has_leftovers || path == default_directory(),
         };
 
-        place.remove_files();
+        files.remove_files();
         DirBuilder::new()
             .mode(0o700)
-            .create(place.runtime_dir())
-            .map_err(|error| cannot("write to", error))?;
-        Ok(place)
+            .create(files.runtime_dir())
+            .map_err(|error| io_failure("write to", error))?;
+        Ok(files)
     }
 
     /// Creates a new directory in the system's temporary directory.
@@ -86,7 +85,6 @@ impl ClusterFiles {
         self.path.join(CONFIG_NAME)
     }
 
-    /// Also holds the [logs](Role::log).
     pub(crate) fn directory(&self) -> &Path {
         &self.path
     }
@@ -96,7 +94,7 @@ impl ClusterFiles {
         self.path.join("run")
     }
 
-    /// Leaves unrelated files in the directory alone.
+    /// Removes the cluster's files, but no others in the directory.
     fn remove_files(&self) {
         _ = fs::remove_file(self.config());
         _ = fs::remove_dir_all(self.runtime_dir());
@@ -117,18 +115,17 @@ impl Drop for ClusterFiles {
     }
 }
 
-/// Removes temporary directories whose owning process is gone.
 fn remove_orphans(prefix: &str) {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else {
         return;
     };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let owner = name.to_str().and_then(|name| {
+        let owner_pid = name.to_str().and_then(|name| {
             let (pid, _) = name.strip_prefix(prefix)?.split_once('.')?;
             pid.parse::<u32>().ok()
         });
-        if owner.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
+        if owner_pid.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
             // `take` removes the leftover files.
             drop(ClusterFiles::take(&entry.path()));
             _ = fs::remove_dir(entry.path());
@@ -136,14 +133,12 @@ fn remove_orphans(prefix: &str) {
     }
 }
 
-/// Where `up` puts its cluster by default, and where other commands look for it.
 pub(crate) fn default_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-{}", short_name(), own_uid()))
 }
 
-/// Returns `named`, or the configuration in the default directory.
-pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
-    if let Some(path) = named {
+pub(crate) fn find_config(explicit: Option<&Path>) -> Result<PathBuf, Failure> {
+    if let Some(path) = explicit {
         return Ok(path.to_owned());
     }
     let path = default_directory().join(CONFIG_NAME);
@@ -162,7 +157,6 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
         ))
 }
 
-/// Creates or replaces a file that only this user can read.
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     // An existing file may have other permissions.
     _ = fs::remove_file(path);

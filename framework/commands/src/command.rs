@@ -108,11 +108,12 @@ impl ClientArgs {
         Connection::open(&options)
     }
 
-    /// Connects as a client of `app`, which a cluster running a different service rejects.
+    /// Connects as a client of `app`. A cluster that runs a different service rejects it.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
         let (mut config, remaining) =
             within(self.timeout, || self.cluster.load_within(self.timeout))?;
-        // Match the nodes, since this may raise the request and reply size limits.
+        // Adjust the configuration as the nodes do, since that may raise the request and reply size
+        // limits.
         (app.configure)(&mut config);
 
         let mut options = ClientOptions {
@@ -249,7 +250,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 
 /// Parses a fraction, such as `1%` or `0.01`.
 pub fn parse_share(text: &str) -> Result<f64, String> {
-    let (number, unit) = match text.strip_suffix('%') {
+    let (number, scale) = match text.strip_suffix('%') {
         Some(percent) => (percent, 0.01),
         None => (text, 1.0),
     };
@@ -258,7 +259,7 @@ pub fn parse_share(text: &str) -> Result<f64, String> {
         .parse()
         .map_err(|_| "expected a percentage such as 1%, or a fraction such as 0.01")?;
 
-    let share = number * unit;
+    let share = number * scale;
     if (0.0..1.0).contains(&share) {
         Ok(share)
     } else {

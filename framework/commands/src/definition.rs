@@ -64,15 +64,14 @@ impl Command {
         Self { section, ..self }
     }
 
-    /// Creates a hidden placeholder that tells the user to enable the Cargo feature `name`.
     pub(crate) fn left_out(name: &'static str) -> Self {
         let fail = move |_: &ArgMatches| {
-            let what = format!("this binary was built without the `{name}` command");
+            let message = format!("this binary was built without the `{name}` command");
             let todo = format!("Build it with the `{name}` feature of the `hovercraft` crate.");
-            Err(Failure::usage(what).todo(todo))
+            Err(Failure::usage(message).todo(todo))
         };
         let accept_all = |command: clap::Command| {
-            let all = clap::Arg::new("arguments")
+            let arguments = clap::Arg::new("arguments")
                 .num_args(0..)
                 .allow_hyphen_values(true)
                 .hide(true);
@@ -82,7 +81,7 @@ impl Command {
             );
             command
                 .about(about)
-                .arg(all)
+                .arg(arguments)
                 .disable_help_flag(true)
                 .hide(true)
         };

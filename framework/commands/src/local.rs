@@ -39,7 +39,6 @@ pub struct LocalCluster {
     /// The configuration that the processes were started with.
     pub config: ClusterConfig,
     node: NodeCommand,
-    /// Whether `wait_ready` may initialize a cluster. Only true until its first call.
     may_be_new: bool,
     _ports: Option<PortBlock>,
 }
@@ -156,24 +155,27 @@ impl LocalCluster {
         loop {
             self.expect_all_alive("while the cluster was starting")?;
             for report in self.reports() {
-                let older = reports.iter().find(|older| older.node == report.node);
+                let previous = reports.iter().find(|previous| previous.node == report.node);
+                let was_halted = previous.is_some_and(|previous| previous.halted.is_some());
                 if let Some(index) = report.halted
-                    && older.is_none_or(|older| older.halted.is_none())
+                    && !was_halted
                 {
                     tell(format_args!(
                         "n{} is not ready: its service panicked on entry {index}; see \
-                         `hovercraft cluster skip`",
+                     `hovercraft cluster skip`",
                         report.node
                     ));
                 }
-                // Replaying a long log takes time, and skipping an entry needs the nodes to stay
-                // up.
-                if report.halted.is_some()
-                    || older.is_some_and(|older| older.applied < report.applied)
-                {
+
+                // Extend the deadline while a node replays a long log, or is halted and must stay
+                // up for `cluster skip`.
+                let has_progressed =
+                    previous.is_some_and(|previous| previous.applied < report.applied);
+                if has_progressed || report.halted.is_some() {
                     deadline = clock.now() + START_TIMEOUT;
                 }
-                reports.retain(|older| older.node != report.node);
+
+                reports.retain(|previous| previous.node != report.node);
                 reports.push(report);
             }
 
@@ -206,7 +208,7 @@ impl LocalCluster {
             .iter()
             .filter(|id| !reports.iter().any(|report| report.node == u32::from(**id)))
             .collect();
-        let why = if silent.is_empty() {
+        let explanation = if silent.is_empty() {
             let reasons: Vec<String> = reports
                 .iter()
                 .filter_map(|report| Some(format!("n{}: {}", report.node, report.unready()?)))
@@ -224,7 +226,7 @@ impl LocalCluster {
             "the cluster was not ready within {START_TIMEOUT:?}"
         ))
         .means(format!(
-            "{why} The nodes' logs end with:\n{}",
+            "{explanation} The nodes' logs end with:\n{}",
             logs.join("\n")
         ))
         .todo(
@@ -233,7 +235,8 @@ impl LocalCluster {
         )
     }
 
-    /// Fails if a node or the aggregator has exited since the last call. `when` ends the message.
+    /// Fails if a node or the aggregator has exited since the last call. `when` is appended to the
+    /// error message.
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
         for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
             if let Some(status) = node.just_ended() {
@@ -297,7 +300,6 @@ impl LocalCluster {
     }
 }
 
-/// Starts a process that logs to the cluster's directory.
 pub(crate) fn launch(
     role: Role,
     command: &mut Command,
@@ -313,11 +315,11 @@ pub fn ask_all(
     ids: &[u16],
 ) -> Vec<Result<StatusReport, admin::StatusError>> {
     std::thread::scope(|scope| {
-        let ask = |id: &u16| {
+        let spawn_query = |id: &u16| {
             let node = NodeId(*id);
             scope.spawn(move || admin::status(options, node))
         };
-        let threads: Vec<_> = ids.iter().map(ask).collect();
+        let threads: Vec<_> = ids.iter().map(spawn_query).collect();
         threads
             .into_iter()
             .map(|thread| {
@@ -331,10 +333,11 @@ pub fn ask_all(
 
 /// Returns the leader with the highest term, or an unreplicated node.
 pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<u16> {
-    let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
+    let is_leader =
+        |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
     let leader = reports
         .into_iter()
-        .filter(leads)
+        .filter(is_leader)
         .max_by_key(|report| report.term)?;
     u16::try_from(leader.node).ok()
 }
@@ -389,8 +392,8 @@ impl PortBlock {
             let Ok(reserved) = TcpListener::bind((Ipv4Addr::LOCALHOST, base)) else {
                 continue;
             };
-            let free = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
-            if (base..base + LocalPorts::SPAN).all(free) {
+            let is_free = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
+            if (base..base + LocalPorts::SPAN).all(is_free) {
                 return Ok(Self {
                     ports: LocalPorts::from_base(base).with_own_groups(),
                     _reserved: reserved,
@@ -398,19 +401,21 @@ impl PortBlock {
             }
         }
 
-        let means = format!(
+        let note = format!(
             "Every block of {} UDP ports from {} to 32767 has a port in use.",
             LocalPorts::SPAN,
             LocalPorts::BASE_DEFAULT
         );
-        Err(Failure::new("no block of ports is free for a cluster on this machine")
-        .means(means)
-        .todo("Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in a \
-             configuration file and pass it with --config FILE."))
+        let advice = "Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in \
+                              a configuration file and pass it with --config FILE.";
+        Err(
+            Failure::new("no block of ports is free for a cluster on this machine")
+                .means(note)
+                .todo(advice),
+        )
     }
 }
 
-/// Describes how many nodes are left, and whether they form a majority.
 pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
     let majority = nodes / 2 + 1;
     let are = if alive == 1 { "is" } else { "are" };
@@ -428,7 +433,6 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
     }
 }
 
-/// The default directory for the demo's report, which outlives the process.
 pub(crate) fn report_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-demo-{}", short_name(), std::process::id()))
 }

@@ -1,7 +1,7 @@
 //! Substitutes the binary's real name into messages that quote its commands.
 //!
-//! Most crates can't know which binary they end up in, so all messages say `hovercraft`, and pass
-//! through `own` on their way to the user.
+//! Most crates can't know which binary they end up in, so all messages say `hovercraft`. The real
+//! name is substituted just before a message is printed.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -38,8 +38,8 @@ struct Names {
     short: String,
 }
 
-/// Sets the binary's name, and what the user types before a command, which differs inside a host's
-/// parser. Only the first call has an effect.
+/// Sets the binary's `name`, and the `path` that the user types before a command. The two differ if
+/// the commands are nested in a host's parser. Only the first call has an effect.
 pub(crate) fn set_binary_name(name: &str, path: &str) {
     let short = name.rsplit(' ').next().unwrap_or_default();
     _ = NAMES.set(Names {
@@ -64,12 +64,12 @@ pub(crate) fn own(text: &str) -> Cow<'_, str> {
 }
 
 fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
-    const WRITTEN: &str = "hovercraft ";
-    if name == "hovercraft" || !text.contains(WRITTEN) {
+    const PLACEHOLDER: &str = "hovercraft ";
+    if name == "hovercraft" || !text.contains(PLACEHOLDER) {
         return text.into();
     }
 
-    let mut parts = text.split(WRITTEN);
+    let mut parts = text.split(PLACEHOLDER);
     let mut renamed = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let word = part
@@ -94,27 +94,27 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
 
 /// Like [`own`], for the help of `command` and all its subcommands.
 pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Command {
-    let own = |text: Option<&clap::builder::StyledStr>| {
+    let renamed = |text: Option<&clap::builder::StyledStr>| {
         text.map(|text| rename(&text.to_string(), name).into_owned())
     };
     if name == "hovercraft" {
         return command;
     }
 
-    if let Some(about) = own(command.get_about()) {
+    if let Some(about) = renamed(command.get_about()) {
         command = command.about(about);
     }
-    if let Some(about) = own(command.get_long_about()) {
+    if let Some(about) = renamed(command.get_long_about()) {
         command = command.long_about(about);
     }
-    if let Some(help) = own(command.get_after_help()) {
+    if let Some(help) = renamed(command.get_after_help()) {
         command = command.after_help(help);
     }
     command = command.mut_args(|mut arg| {
-        if let Some(help) = own(arg.get_help()) {
+        if let Some(help) = renamed(arg.get_help()) {
             arg = arg.help(help);
         }
-        if let Some(help) = own(arg.get_long_help()) {
+        if let Some(help) = renamed(arg.get_long_help()) {
             arg = arg.long_help(help);
         }
         arg

@@ -28,8 +28,8 @@ const EXIT_INCOMPATIBLE: u8 = 78;
 pub struct Failure {
     code: u8,
     what: String,
-    means: Option<String>,
-    todo: Option<String>,
+    note: Option<String>,
+    advice: Option<String>,
     ends_stream: bool,
 }
 
@@ -39,8 +39,8 @@ impl Failure {
         Self {
             code: EXIT_FAILED,
             what: what.to_string(),
-            means: None,
-            todo: None,
+            note: None,
+            advice: None,
             ends_stream: false,
         }
     }
@@ -70,15 +70,15 @@ impl Failure {
 
     /// Adds the consequence, such as whether the command was executed.
     #[must_use]
-    pub fn means(mut self, means: impl fmt::Display) -> Self {
-        self.means = Some(means.to_string());
+    pub fn means(mut self, note: impl fmt::Display) -> Self {
+        self.note = Some(note.to_string());
         self
     }
 
     /// Adds advice on what to do.
     #[must_use]
-    pub fn todo(mut self, todo: impl fmt::Display) -> Self {
-        self.todo = Some(todo.to_string());
+    pub fn todo(mut self, advice: impl fmt::Display) -> Self {
+        self.advice = Some(advice.to_string());
         self
     }
 
@@ -197,8 +197,8 @@ impl std::error::Error for Failure {}
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error: {}", self.what)?;
-        for more in [&self.means, &self.todo].into_iter().flatten() {
-            write!(f, "\n  {}", more.replace('\n', "\n  "))?;
+        for detail in [&self.note, &self.advice].into_iter().flatten() {
+            write!(f, "\n  {}", detail.replace('\n', "\n  "))?;
         }
         Ok(())
     }
@@ -207,7 +207,6 @@ impl fmt::Display for Failure {
 /// How long an exiting process waits for its last lines to be written.
 pub(crate) const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first write error on stdout.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
@@ -311,9 +310,9 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for mut line in text.split('\n').map(str::to_owned) {
         let indent = hanging_indent(&line);
-        while let Some(at) = break_at(&line, indent, width) {
-            let rest = format!("{}{}", " ".repeat(indent), line[at..].trim_start());
-            line.truncate(line[..at].trim_end().len());
+        while let Some(offset) = break_at(&line, indent, width) {
+            let rest = format!("{}{}", " ".repeat(indent), line[offset..].trim_start());
+            line.truncate(line[..offset].trim_end().len());
             lines.push(std::mem::replace(&mut line, rest));
         }
         lines.push(line);
@@ -324,19 +323,19 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
 /// Yields the byte offset, column and value of each character, skipping escape sequences.
 fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     let mut column = 0;
-    let mut is_escape = false;
-    line.char_indices().filter_map(move |(at, c)| {
-        if is_escape || c == '\x1b' {
-            is_escape = c != 'm';
+    let mut is_in_escape = false;
+    line.char_indices().filter_map(move |(offset, c)| {
+        if is_in_escape || c == '\x1b' {
+            is_in_escape = c != 'm';
             return None;
         }
         column += 1;
-        Some((at, column - 1, c))
+        Some((offset, column - 1, c))
     })
 }
 
-/// Returns the column after the last run of several spaces, or else where the text starts, so that
-/// continuation lines stay in a table's last column.
+/// Returns the indent for `line`'s continuation lines: the column after the last run of several
+/// spaces, or else where the text starts. This keeps wrapped text in a table's last column.
 fn hanging_indent(line: &str) -> usize {
     let mut indent = 0;
     let mut spaces = 0;
@@ -357,10 +356,15 @@ fn hanging_indent(line: &str) -> usize {
 
 /// Returns the byte offset of the space to wrap at, if the line is too long and has one.
 fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
-    visible(line).nth(width)?;
-    let fits = visible(line).take_while(|(_, column, _)| *column <= width);
-    fits.filter(|(_, column, c)| *c == ' ' && *column > indent)
-        .map(|(at, ..)| at)
+    let is_too_long = visible(line).nth(width).is_some();
+    if !is_too_long {
+        return None;
+    }
+
+    visible(line)
+        .take_while(|(_, column, _)| *column <= width)
+        .filter(|(_, column, c)| *c == ' ' && *column > indent)
+        .map(|(offset, ..)| offset)
         .last()
 }
 
@@ -428,8 +432,8 @@ pub fn to_hex(bytes: &[u8]) -> String {
 /// # Errors
 /// Fails on any other character, or an odd number of digits.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    let invalid = |why: String| {
-        Failure::usage(why)
+    let invalid = |message: String| {
+        Failure::usage(message)
             .todo("With --hex, write two hexadecimal digits per byte, such as 00ff7a.")
     };
     let mut nibbles = Vec::new();

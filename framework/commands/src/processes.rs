@@ -20,9 +20,7 @@ use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::signals::is_ignored;
 
-/// Grace period after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Bytes to show from the end of a log.
 const LOG_TAIL: usize = 2000;
 
 /// A process's role in a cluster. Displays as, for example, "node 3" or "the aggregator".
@@ -98,9 +96,6 @@ impl Process {
     ///
     /// The child dies even if the parent gets `kill -9`. Linux kills it when the calling thread
     /// exits, so call this from a thread that outlives it.
-    ///
-    /// # Errors
-    /// Fails if the executable can't be started.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         let (child, tether) = child::spawn(command.process_group(0))?;
         Ok(Self {
@@ -113,9 +108,6 @@ impl Process {
 
     /// Like [`spawn`](Self::spawn), but appends the output to the role's [log](Role::log) in
     /// `directory`, if that can be opened.
-    ///
-    /// # Errors
-    /// Fails if the executable can't be started.
     pub fn launch(role: Role, command: &mut Command, directory: &Path) -> io::Result<Self> {
         let path = role.log(directory);
         let log = File::options()
@@ -222,8 +214,9 @@ impl Process {
         let log = fs::read(path).unwrap_or_default();
         let bytes = log.get(*start as usize..).unwrap_or_default();
 
-        let text =
-            String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
+        let tail = &bytes[bytes.len().saturating_sub(LOG_TAIL)..];
+        let text = String::from_utf8_lossy(tail).into_owned();
+        // If the log was truncated, drop the partial first line.
         let whole_lines = match text.split_once('\n') {
             Some((_, rest)) if bytes.len() > LOG_TAIL && !rest.is_empty() => rest,
             _ => &text,
@@ -231,14 +224,14 @@ impl Process {
         whole_lines.trim_end().to_owned()
     }
 
-    /// Reports a new exit, and returns whether to restart the process. Only one killed by a signal
-    /// qualifies, since one that exited by itself would do so again.
+    /// Reports if the process has just exited, and returns whether to restart it. A process is
+    /// restarted only if a signal killed it, because one that exited by itself would do so again.
     pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
         let Some(status) = self.just_ended() else {
             return false;
         };
 
-        let next = match status.code() {
+        let consequence = match status.code() {
             Some(_) => format!(
                 "the cluster continues without it; its log ends with:\n{}",
                 self.log_tail()
@@ -246,7 +239,7 @@ impl Process {
             None => "starting a new one".to_owned(),
         };
         tell(format_args!(
-            "{role} (pid {}) {}; {next}",
+            "{role} (pid {}) {}; {consequence}",
             self.pid(),
             describe(status)
         ));
@@ -284,7 +277,6 @@ pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
     Some(arguments.collect())
 }
 
-/// Returns a command that runs this binary, for the caller to add a subcommand to.
 pub(crate) fn this_program() -> Command {
     let mut command = child::current_exe_command();
     command.env(PARENT, std::process::id().to_string());
@@ -349,7 +341,7 @@ impl NodeCommand {
                 command
             }
             Self::Other(words) => {
-                let fill = |word: &String| {
+                let fill_placeholders = |word: &String| {
                     let parts: Vec<OsString> = word
                         .replace("{id}", &id.to_string())
                         .split("{config}")
@@ -357,7 +349,7 @@ impl NodeCommand {
                         .collect();
                     parts.join(config.as_os_str())
                 };
-                let mut words = words.iter().map(fill);
+                let mut words = words.iter().map(fill_placeholders);
                 let mut command =
                     Command::new(words.next().expect("`parse` rejects an empty command"));
                 command
@@ -369,7 +361,6 @@ impl NodeCommand {
     }
 }
 
-/// Environment variable that holds the launching process's id.
 const PARENT: &str = "HOVERCRAFT_PARENT";
 
 /// Ties this process's lifetime to its parent's, if one of our commands launched it.
@@ -393,7 +384,6 @@ pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events
         if processes.is_empty() || clock.now() >= deadline {
             break;
         }
-        // Wakes early when a child exits.
         events.wait(deadline.since(clock.now()).min(Duration::from_millis(100)));
     }
 

@@ -6,7 +6,6 @@ use crate::output::tell_progress;
 
 const WIDTH: usize = 25;
 
-/// Drawn on stderr if that's a terminal, and erased on drop.
 #[derive(Debug)]
 pub(crate) struct ProgressBar {
     label: &'static str,

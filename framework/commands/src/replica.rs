@@ -36,7 +36,6 @@ impl Replica {
         }
     }
 
-    /// The pending timers, and the events sent by the last call.
     pub(crate) fn effects(&self) -> &Effects {
         &self.effects
     }
@@ -49,15 +48,20 @@ impl Replica {
         }
     }
 
-    /// The reply is empty for timers and session callbacks.
-    pub(crate) fn execute(&mut self, at: QueryContext, call: &Call, reply_max: usize) -> Reply {
+    /// Executes `call` and returns its reply, which is empty for timers and session callbacks.
+    pub(crate) fn execute(
+        &mut self,
+        query_context: QueryContext,
+        call: &Call,
+        reply_max: usize,
+    ) -> Reply {
         let mut reply = Reply::new(reply_max);
         self.effects.messages.clear();
         if let Call::Timer(id) = call {
             self.effects.timers.cancel(*id);
         }
 
-        let mut context = Context::new(at, &mut self.effects);
+        let mut context = Context::new(query_context, &mut self.effects);
         match call {
             Call::Write(request) => {
                 self.machine
@@ -65,7 +69,7 @@ impl Replica {
             }
             Call::Read(request) => {
                 self.machine
-                    .query(&Bytes::copy_from_slice(request), &at, &mut reply)
+                    .query(&Bytes::copy_from_slice(request), &query_context, &mut reply)
             }
             Call::Timer(id) => self.machine.timer(*id, &mut context),
             Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
@@ -76,7 +80,6 @@ impl Replica {
         reply
     }
 
-    /// Resets the count of tokens taken by a parallel service's callbacks.
     pub(crate) fn reset_tokens(&mut self) {
         self.effects.tokens = Default::default();
     }
@@ -99,7 +102,11 @@ impl Replica {
         self.machine.restore_from(&mut &snapshot.state[..])
     }
 
-    pub(crate) fn upgrade(&mut self, to: &Descriptor, at: &QueryContext) -> Result<(), String> {
-        self.machine.upgrade(to, at)
+    pub(crate) fn upgrade(
+        &mut self,
+        to: &Descriptor,
+        context: &QueryContext,
+    ) -> Result<(), String> {
+        self.machine.upgrade(to, context)
     }
 }

@@ -59,7 +59,8 @@ impl<S: Service> Runnable<Valuewise> for S {
 
     fn parse(text: &[u8]) -> Result<Bytes, String> {
         let request = encode(&from_text::<<S as Service>::Request>(text)?);
-        // Check the nesting limit. JSON has one too, but it doesn't count options.
+        // Decode the request again to enforce the nesting limit. The JSON parser has its own limit,
+        // but doesn't count nested `Option`s.
         decode_message::<<S as Service>::Request>(&request)?;
         Ok(request)
     }
@@ -142,23 +143,29 @@ pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> 
 
 /// Parses JSON, falling back to a bare string so that `Show` and `hello` need no quotes.
 pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
-    let error = match serde_json::from_slice(text) {
+    let json_error = match serde_json::from_slice(text) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
+
+    // Even valid JSON, such as a number, may be meant as a string.
     let plain = std::str::from_utf8(text)
         .map_err(|error| error.to_string())?
         .trim();
-    // Even valid JSON, such as a number, may be meant as a string.
-    let as_text = serde_json::from_value(Value::String(plain.to_owned()));
-    let is_json = plain.starts_with(['{', '[']) || serde_json::from_slice::<Value>(text).is_ok();
-    as_text.map_err(|as_text| {
-        if is_json {
-            error.to_string()
-        } else {
-            as_text.to_string()
-        }
-    })
+    let string_error = match serde_json::from_value(Value::String(plain.to_owned())) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+
+    // Report the error for the form that the user most likely meant.
+    let looks_like_json =
+        plain.starts_with(['{', '[']) || serde_json::from_slice::<Value>(text).is_ok();
+    let error = if looks_like_json {
+        json_error
+    } else {
+        string_error
+    };
+    Err(error.to_string())
 }
 
 #[cfg(test)]

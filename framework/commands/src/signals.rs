@@ -29,7 +29,6 @@ impl StopSignals {
         self.0.pending().any(|signal| signal != SIGHUP)
     }
 
-    /// Returns a flag that a stop signal sets.
     pub(crate) fn into_flag(self) -> Result<Arc<AtomicBool>, Failure> {
         let flag = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&flag);

@@ -91,7 +91,6 @@ struct RoleArgs {
     out: Option<PathBuf>,
 }
 
-/// Default name of the cluster's key file.
 const CLUSTER: &str = "cluster.key";
 
 /// A step of key replacement.
@@ -159,7 +158,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(token);
         }
         Command::Replace { step, cluster } => {
-            let (rotation, next) = match step {
+            let (rotation, next_step) = match step {
                 Step::Add => (Rotation::Add, "run `hovercraft key replace use`"),
                 Step::Use => (
                     Rotation::Use,
@@ -174,7 +173,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(
                 "updated {}; copy it to all machines, restart the nodes one at a time, issue new \
-                 files to network roles, then {next}",
+                 files to network roles, then {next_step}",
                 cluster.display()
             ));
         }

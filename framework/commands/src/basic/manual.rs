@@ -49,6 +49,7 @@ pub(crate) fn pages(
     written.map_err(|error| {
         Failure::new(format!("cannot write to {}: {error}", directory.display()))
     })?;
+
     say(format_args!(
         "wrote the pages to {}; start with {}.1",
         directory.display(),
@@ -57,9 +58,9 @@ pub(crate) fn pages(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the pages for a command and its visible subcommands.
 fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
-    // Long command names need the whole header and footer.
+    // Leave the manual's name and the date blank, so that long command names fit in the header and
+    // footer.
     let man = clap_mangen::Man::new(command.clone())
         .source(short_name())
         .manual(" ")
@@ -83,7 +84,10 @@ fn with_usual_sections(page: &str) -> String {
     let Some((before, rest)) = page.split_once(".SH EXTRA\n") else {
         return page.to_owned();
     };
-    let (extra, after) = rest.split_at(rest.find("\n.SH ").map_or(rest.len(), |at| at + 1));
+    let extra_len = rest
+        .find("\n.SH ")
+        .map_or(rest.len(), |newline| newline + 1);
+    let (extra, after) = rest.split_at(extra_len);
 
     let mut exit = Vec::new();
     let mut notes = Vec::new();

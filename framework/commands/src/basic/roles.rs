@@ -108,17 +108,17 @@ impl NetworkRole {
     }
 }
 
-fn run(kind: NetworkRole, configs: &[PathBuf]) -> Result<ExitCode, Failure> {
+fn run(kind: NetworkRole, config_paths: &[PathBuf]) -> Result<ExitCode, Failure> {
     logging::start();
-    let configs: Vec<ClusterConfig> = configs
+    let configs: Vec<ClusterConfig> = config_paths
         .iter()
         .map(ClusterConfig::load)
         .collect::<Result<_, _>>()
         .map_err(Failure::usage)?;
 
     let signals = StopSignals::listen()?;
-    // A raw socket needs `CAP_NET_RAW`. Validation rules out kernel bypass in that case, so there
-    // is nothing to attach either.
+    // A role with a raw socket must keep `CAP_NET_RAW`. Validation rules out kernel bypass for it,
+    // so there is no datapath to attach either.
     if let Some(address) = kind.address(&configs[0])
         && !kind.needs_raw_socket(&configs[0])
     {

@@ -28,11 +28,9 @@ use rand::{Rng, SeedableRng};
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use crate::output::Failure;
 
-/// How long a client waits for completions before checking whether to submit or pause.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Limit for the final reads.
 const READS_IN_FLIGHT: usize = 64;
-/// Shorter [`Gap`]s are ignored, to keep the mutex off the fast path.
+/// Shorter [`Gap`]s are ignored, so that most replies don't take the mutex.
 const GAP_MIN: Duration = Duration::from_millis(10);
 
 /// The number and behaviour of the clients.
@@ -123,16 +121,14 @@ enum Task {
     Read(Vec<Bytes>),
 }
 
-/// Times are in nanoseconds.
+/// State shared by all client threads. Times are in nanoseconds.
 struct Shared {
     plan: Plan,
     is_paused: AtomicBool,
     /// Tells the clients to exit without waiting for operations in flight.
     is_dropped: AtomicBool,
     was_limited: AtomicBool,
-    /// Operations submitted in this round.
     submitted: AtomicU64,
-    /// Indexed by client.
     answered: Vec<AtomicU64>,
     last_reply: AtomicU64,
     longest_gap: Mutex<Gap>,
@@ -143,14 +139,14 @@ struct Shared {
 }
 
 impl Shared {
-    fn record_reply(&self, client: u64, call: Instant, now: Instant) {
+    fn record_reply(&self, client: u64, submitted_at: Instant, now: Instant) {
         self.answered[client as usize].fetch_add(1, Ordering::Relaxed);
-        if call.as_nanos() >= self.fault.load(Ordering::SeqCst) {
+        if submitted_at.as_nanos() >= self.fault.load(Ordering::SeqCst) {
             self.recovered.fetch_min(now.as_nanos(), Ordering::SeqCst);
         }
 
-        let last = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
-        let length = Duration::from_nanos(now.as_nanos().saturating_sub(last));
+        let previous_reply = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        let length = Duration::from_nanos(now.as_nanos().saturating_sub(previous_reply));
         if length > GAP_MIN {
             let mut longest = self
                 .longest_gap
@@ -168,7 +164,6 @@ pub struct Clients {
     shared: Arc<Shared>,
     tasks: Vec<Sender<Task>>,
     records: Receiver<Record>,
-    /// Tasks whose record hasn't been received yet.
     working: usize,
 }
 
@@ -188,23 +183,24 @@ impl Clients {
             plan,
         });
 
-        let (results, records) = mpsc::channel();
-        let start = |number| {
-            let (tasks, queue) = mpsc::channel();
+        let (record_sender, records) = mpsc::channel();
+        let spawn_worker = |number| {
+            let (task_sender, tasks) = mpsc::channel();
             let shared = Arc::clone(&shared);
-            let results = results.clone();
+            let record_sender = record_sender.clone();
             thread::spawn(move || {
                 let mut worker = Worker::new(number, &shared);
-                for task in queue {
-                    if results.send(worker.execute(task)).is_err() {
+                for task in tasks {
+                    if record_sender.send(worker.execute(task)).is_err() {
                         break;
                     }
                 }
             });
-            tasks
+            task_sender
         };
+
         Self {
-            tasks: (0..shared.plan.clients).map(start).collect(),
+            tasks: (0..shared.plan.clients).map(spawn_worker).collect(),
             shared,
             records,
             working: 0,
@@ -223,17 +219,17 @@ impl Clients {
         self.assign(1, |_| Task::Read(requests.to_vec()));
     }
 
-    fn assign(&mut self, clients: usize, task: impl Fn(Instant) -> Task) {
+    fn assign(&mut self, client_count: usize, task: impl Fn(Instant) -> Task) {
         // Idle time between tasks isn't a gap.
         let now = self.shared.plan.clock.now();
         self.shared
             .last_reply
             .store(now.as_nanos(), Ordering::SeqCst);
 
-        for tasks in self.tasks.iter().take(clients) {
+        for tasks in self.tasks.iter().take(client_count) {
             _ = tasks.send(task(now));
         }
-        self.working += clients.min(self.tasks.len());
+        self.working += client_count.min(self.tasks.len());
     }
 
     /// Tells the clients to stop submitting. Each finishes once its operations have completed.
@@ -253,12 +249,12 @@ impl Clients {
     /// Pauses the clients, waits for them to finish, and returns their merged records.
     pub fn finish(&mut self) -> Record {
         self.pause();
-        let mut all = Record::default();
-        let working = std::mem::take(&mut self.working);
-        for record in self.records.iter().take(working) {
-            all.add(record);
+        let mut merged = Record::default();
+        let pending = std::mem::take(&mut self.working);
+        for record in self.records.iter().take(pending) {
+            merged.add(record);
         }
-        all
+        merged
     }
 
     /// Has `load` check a finished round's history, sending any final reads that it asks for.
@@ -376,28 +372,34 @@ impl<'a> Worker<'a> {
         std::mem::take(&mut self.record)
     }
 
+    /// Keeps operations in flight until the clients are paused, then waits for the last ones to
+    /// complete.
     fn work(&mut self, load: &mut dyn CheckedClient, started: Instant) -> io::Result<()> {
         let shared = self.shared;
         let plan = &self.shared.plan;
-        let mut own = 0;
+        let mut submitted = 0;
+
         while !shared.is_paused.load(Ordering::Relaxed) {
             while self.waiting.len() < plan.in_flight {
-                let all = shared.submitted.load(Ordering::Relaxed);
-                let elapsed = plan.clock.now().since(started);
-                if !(plan.may_submit)(Progress { elapsed, own, all }) {
+                let progress = Progress {
+                    own: submitted,
+                    all: shared.submitted.load(Ordering::Relaxed),
+                    elapsed: plan.clock.now().since(started),
+                };
+                if !(plan.may_submit)(progress) {
                     shared.was_limited.store(true, Ordering::Relaxed);
                     break;
                 }
 
                 shared.submitted.fetch_add(1, Ordering::Relaxed);
-                own += 1;
+                submitted += 1;
                 let (class, request) = load.draw();
                 self.submit(class, request)?;
             }
 
             self.wait(|request, reply| load.answered(request, reply))?;
-            if let Some((once_in, _)) = plan.crashes
-                && self.rng.random_ratio(1, once_in)
+            if let Some((crash_one_in, _)) = plan.crashes
+                && self.rng.random_ratio(1, crash_one_in)
             {
                 self.abandon_all();
                 self.client = None;
@@ -415,7 +417,7 @@ impl<'a> Worker<'a> {
     }
 
     fn read(&mut self, requests: Vec<Bytes>) -> io::Result<()> {
-        let previous = if self.shared.plan.reads_with_new_client {
+        let previous_client = if self.shared.plan.reads_with_new_client {
             self.client.take()
         } else {
             None
@@ -423,19 +425,18 @@ impl<'a> Worker<'a> {
 
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() || !self.waiting.is_empty() {
-            let free = READS_IN_FLIGHT - self.waiting.len();
-            for request in requests.by_ref().take(free) {
+            let free_slots = READS_IN_FLIGHT - self.waiting.len();
+            for request in requests.by_ref().take(free_slots) {
                 self.submit(Class::Read, request)?;
             }
             self.wait(|_, _| {})?;
         }
 
         // Switch back to the previous client for the next round.
-        self.client = previous.or(self.client.take());
+        self.client = previous_client.or(self.client.take());
         Ok(())
     }
 
-    /// Abandons all operations in flight, leaving their outcome unknown.
     fn abandon_all(&mut self) {
         let abandoned = std::mem::take(&mut self.waiting).len() as u64;
         *self.record.outcomes.entry("abandoned").or_default() += abandoned;
@@ -444,12 +445,12 @@ impl<'a> Worker<'a> {
     fn client(&mut self) -> io::Result<&mut PipelinedClient> {
         let client = match &mut self.client {
             Some(client) => client,
-            none => {
+            slot => {
                 let options = self
                     .options
                     .as_ref()
                     .map_err(|error| io::Error::other(error.to_string()))?;
-                none.insert(PipelinedClient::connect(options).map_err(io::Error::other)?)
+                slot.insert(PipelinedClient::connect(options).map_err(io::Error::other)?)
             }
         };
         Ok(client)
@@ -474,17 +475,17 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Waits briefly for completions and records them, passing each request and reply to
-    /// `answered`.
-    fn wait(&mut self, mut answered: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
+    /// Waits briefly for completions and records them, passing each request and its reply to
+    /// `on_reply`.
+    fn wait(&mut self, mut on_reply: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
 
         let client = self.client()?;
-        let before = client.counters().bundled;
+        let bundled_before = client.counters().bundled;
         let completions = client.wait(POLL_INTERVAL)?;
-        let bundled = client.counters().bundled - before;
+        let bundled = client.counters().bundled - bundled_before;
         self.record.bundled += bundled;
 
         let now = self.shared.plan.clock.now();
@@ -506,7 +507,7 @@ impl<'a> Worker<'a> {
             let outcome = match &completion.result {
                 Ok(reply) => {
                     self.shared.record_reply(self.number, submitted_at, now);
-                    answered(&request, reply);
+                    on_reply(&request, reply);
                     record.history.ret(recorded, now, reply.clone());
                     "answered"
                 }
@@ -516,13 +517,15 @@ impl<'a> Worker<'a> {
                         Executed::Yes => record.history.executed(recorded, now),
                         Executed::Maybe => {}
                     }
-                    name_of_expected(error).unwrap_or_else(|| {
+                    if let Some(outcome) = name_of_expected(error) {
+                        outcome
+                    } else {
                         record.errors.push(format!(
                             "the request {} failed: {error}",
                             request.escape_ascii()
                         ));
                         "failed"
-                    })
+                    }
                 }
             };
 
@@ -535,8 +538,8 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Names an error that cluster faults can cause. Any other indicates a bug in the service or the
-/// workload.
+/// Returns the outcome's name for an error that cluster faults can cause. `None` indicates a bug in
+/// the service or the workload.
 fn name_of_expected(error: &CallError) -> Option<&'static str> {
     use CallErrorKind as Kind;
 

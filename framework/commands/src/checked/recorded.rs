@@ -13,7 +13,6 @@ use crate::replica::Call;
 pub(super) const OPERATION: u8 = 0;
 /// Request kind that fetches the recorded calls, followed by the number of the first.
 pub(super) const RECORD: u8 = 1;
-/// A kind byte and an 8-byte number.
 pub(super) const HEAD_LEN: usize = 9;
 /// Reply bytes reserved for the call's context and the length of the service's own reply.
 const RESERVED: usize = RecordedContext::LEN_MAX + 5;
@@ -49,20 +48,20 @@ impl<M> Recorded<M> {
         }
     }
 
-    fn record(&mut self, at: &QueryContext, call: Call, operation: Option<u64>) {
+    fn record(&mut self, context: &QueryContext, call: Call, operation: Option<u64>) {
         self.executed.push(Executed {
-            context: RecordedContext(*at),
+            context: RecordedContext(*context),
             call,
             operation,
         });
     }
 
-    /// Writes as many recorded calls as fit into `reply`, starting at `first`.
+    /// Writes as many length-prefixed calls as fit into `reply`, starting at number `first`.
     fn report(&self, first: u64, reply: &mut Reply) {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         for executed in self.executed.iter().skip(first) {
             let bytes = encode(executed);
-            if bytes.len() + 4 > reply.remaining() {
+            if size_of::<u32>() + bytes.len() > reply.remaining() {
                 break;
             }
             reply.write(&(bytes.len() as u32).to_be_bytes());
@@ -71,7 +70,6 @@ impl<M> Recorded<M> {
     }
 }
 
-/// Splits a request into its kind, number and body.
 pub(super) fn split(request: &[u8]) -> Option<(u8, u64, &[u8])> {
     let (head, body) = request.split_first_chunk::<HEAD_LEN>()?;
     let [kind, number @ ..] = *head;
@@ -87,18 +85,18 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
 }
 
 /// Runs `execute`, prefixing a successful reply with the call's context.
-fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
-    let mut own = Reply::new(reply.remaining().saturating_sub(RESERVED));
-    execute(&mut own);
-    if own.refused() {
-        reply.refuse(&String::from_utf8_lossy(own.as_bytes()));
-    } else if own.failed() {
-        reply.fail(&String::from_utf8_lossy(own.as_bytes()));
-    } else if own.overflowed() {
+fn reply_at(context: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
+    let mut inner = Reply::new(reply.remaining().saturating_sub(RESERVED));
+    execute(&mut inner);
+    if inner.refused() {
+        reply.refuse(&String::from_utf8_lossy(inner.as_bytes()));
+    } else if inner.failed() {
+        reply.fail(&String::from_utf8_lossy(inner.as_bytes()));
+    } else if inner.overflowed() {
         // Overflow the outer reply too, so that the node reports it.
         reply.write(&vec![0; reply.remaining() + 1]);
     } else {
-        reply.write(&encode(&(RecordedContext(*at), own.as_bytes())));
+        reply.write(&encode(&(RecordedContext(*context), inner.as_bytes())));
     }
 }
 
@@ -124,10 +122,10 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         };
 
         context.set_reply_max(context.reply_max().saturating_sub(RESERVED));
-        let at = **context;
-        self.record(&at, Call::Write(body.to_vec()), Some(number));
+        let query_context = **context;
+        self.record(&query_context, Call::Write(body.to_vec()), Some(number));
         let body = request.slice(HEAD_LEN..);
-        reply_at(&at, reply, |reply| {
+        reply_at(&query_context, reply, |reply| {
             self.machine.apply(&body, context, reply)
         });
     }

@@ -27,7 +27,6 @@ pub(crate) struct Replay {
     replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
     show_reply: fn(&[u8]) -> String,
-    /// Operations generated so far.
     operations: AtomicU64,
 }
 
@@ -65,10 +64,10 @@ impl CheckedLoad for Replay {
     ) -> Judgement {
         match fetch(read) {
             Ok(executed) => self.replay(&history, &executed),
-            Err(why) => Judgement {
+            Err(reason) => Judgement {
                 linearizable: false,
                 undecided: true,
-                reason: Some(why),
+                reason: Some(reason),
                 ..judgement(0)
             },
         }
@@ -85,27 +84,28 @@ fn judgement(entries: usize) -> Judgement {
     }
 }
 
+/// Reads the cluster's record of calls, one reply at a time, until a reply is empty.
 fn fetch(
     read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
 ) -> Result<Vec<Executed>, String> {
-    let mut all = Vec::new();
+    let mut calls = Vec::new();
     loop {
-        let history = read(vec![join(RECORD, all.len() as u64, &[])])
+        let history = read(vec![join(RECORD, calls.len() as u64, &[])])
             .map_err(|failure| failure.to_string())?;
-        let reply = history
+        let mut reply = history
             .operations()
-            .find_map(|operation| operation.output.clone());
-        let mut reply = reply.ok_or("the cluster did not return the writes that it executed")?;
+            .find_map(|operation| operation.output.clone())
+            .ok_or("the cluster did not return the writes that it executed")?;
         if reply.is_empty() {
-            return Ok(all);
+            return Ok(calls);
         }
 
-        while reply.remaining() >= 4 {
+        while reply.remaining() >= size_of::<u32>() {
             let len = reply.get_u32() as usize;
             if len > reply.len() {
                 return Err("the cluster's record of writes is malformed".to_owned());
             }
-            all.push(decode(&reply.split_to(len))?);
+            calls.push(decode(&reply.split_to(len))?);
         }
     }
 }
@@ -153,6 +153,8 @@ impl Replay {
         }
     }
 
+    /// Checks the clients' `history` against the calls that the cluster `executed`, looking for
+    /// lost and duplicated writes, wrong replies and violations of real-time order.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
         let writes = || {
             executed
@@ -168,8 +170,8 @@ impl Replay {
             };
             let (class, request) = &operation.input;
             let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
-            let Some(((_, number, _), (RecordedContext(context), reply))) =
-                split(request).zip(decoded.ok())
+            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) =
+                (split(request), decoded)
             else {
                 judgement.reason.get_or_insert_with(|| {
                     format!("a reply of {} bytes is malformed", reply.len())
@@ -188,14 +190,14 @@ impl Replay {
             });
         }
 
-        let mut indexes: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut index_by_number: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, index) in writes() {
-            if indexes.insert(number, index).is_some() {
+            if index_by_number.insert(number, index).is_some() {
                 judgement.duplicated += 1;
             }
         }
         let is_lost = |write: &&Answered| {
-            write.writes && indexes.get(&write.number) != Some(&write.context.index())
+            write.writes && index_by_number.get(&write.number) != Some(&write.context.index())
         };
         judgement.lost_acknowledged = answered.iter().filter(is_lost).count() as i128;
 
@@ -218,25 +220,26 @@ impl Replay {
         };
 
         let mut calls = executed.iter().peekable();
-        let mut last = None;
+        let mut last_write = None;
         for operation in answered.iter() {
             while let Some(call) = calls.next_if(|call| call.index() <= operation.context.index()) {
                 let reply = execute(call.context.0, &call.call);
                 if call.operation.is_some() {
-                    last = Some((call.index(), reply));
+                    last_write = Some((call.index(), reply));
                 }
             }
 
-            let read;
-            let expected = match &last {
+            let read_reply;
+            let expected = match &last_write {
                 Some((index, reply)) if operation.writes && *index == operation.context.index() => {
                     reply
                 }
                 // Not in the record, so already counted as lost.
                 _ if operation.writes => continue,
                 _ => {
-                    read = execute(operation.context, &Call::Read(operation.request.to_vec()));
-                    &read
+                    read_reply =
+                        execute(operation.context, &Call::Read(operation.request.to_vec()));
+                    &read_reply
                 }
             };
             if expected.as_bytes() != operation.reply {
@@ -255,29 +258,31 @@ impl Replay {
         None
     }
 
-    /// Describes the first operation that took effect before one that had already completed when it
-    /// started.
+    /// Describes the first violation of real-time order: an operation that took effect before
+    /// another, although it started after the other had completed.
     fn wrong_order(&self, answered: &mut [Answered]) -> Option<String> {
-        let mut by_end: Vec<(Instant, Position)> = answered
+        let mut completions: Vec<(Instant, Position)> = answered
             .iter()
             .map(|operation| (operation.ret, operation.position()))
             .collect();
-        by_end.sort_unstable();
+        completions.sort_unstable();
         answered.sort_unstable_by_key(|operation| operation.call);
 
-        let mut ended = by_end.into_iter().peekable();
-        let mut latest = Position::default();
+        let mut completions = completions.into_iter().peekable();
+        let mut latest_completed = Position::default();
         for operation in answered.iter() {
-            while let Some((_, position)) = ended.next_if(|(ret, _)| *ret < operation.call) {
-                latest = latest.max(position);
+            while let Some((_, position)) =
+                completions.next_if(|(completed_at, _)| *completed_at < operation.call)
+            {
+                latest_completed = latest_completed.max(position);
             }
-            if operation.position() < latest {
+            if operation.position() < latest_completed {
                 return Some(format!(
                     "{} took effect at log entry {}, although an operation at entry {} had ended \
                      before it began",
                     (self.show_request)(&operation.request),
                     operation.context.index(),
-                    latest.index
+                    latest_completed.index
                 ));
             }
         }

@@ -71,22 +71,22 @@ const fn heading(section: Section) -> &'static str {
     }
 }
 
-/// Returns the examples and exit codes that end the help.
 pub(super) fn examples() -> String {
     let catalog = catalog();
     let built_in = [
         ("up", "run 3 nodes on this machine until Ctrl-C"),
         ("status", "show the state of every node"),
     ];
-    let own = catalog
+    let mut examples: Vec<(&str, &str)> = catalog
         .examples
         .iter()
-        .map(|(arguments, description)| (arguments.as_str(), description.as_str()));
-    let mut all: Vec<(&str, &str)> = own.collect();
-    if all.is_empty() {
-        all.extend(built_in);
+        .map(|(arguments, description)| (arguments.as_str(), description.as_str()))
+        .collect();
+    if examples.is_empty() {
+        examples.extend(built_in);
     }
-    let lines = all.iter().map(|(arguments, description)| {
+
+    let lines = examples.iter().map(|(arguments, description)| {
         let command = format!("{} {arguments}", binary_name());
         format!("  {command:<35}  {description}")
             .trim_end()
@@ -99,7 +99,6 @@ pub(super) fn examples() -> String {
     )
 }
 
-/// Prints the requested help or version, or a usage error.
 pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
     if !message.use_stderr() {
         output::say_bytes(render_help(&message, &io::stdout()).as_bytes());
@@ -115,7 +114,6 @@ pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
     output::EXIT_USAGE.into()
 }
 
-/// Wraps the help, and colours it if `stream` is a terminal.
 fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     let text = message.render();
     let has_colours = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none();

@@ -20,11 +20,10 @@ use crate::processes;
 
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
 
-/// Set once, at startup.
 static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
 
-/// Returns the basic and `additional` commands, in help order.
 fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
+    // These commands depend on Cargo features. A missing one gets a placeholder that says so.
     let [sim, bench, http, top] = ["sim", "bench", "http", "top"].map(|name| {
         match additional.iter().position(|command| command.name() == name) {
             Some(position) => additional.remove(position),
@@ -119,6 +118,7 @@ fn execute(mut catalog: Catalog, mut arguments: Vec<OsString>) -> ExitCode {
         CATALOG.set(catalog).is_ok(),
         "a process can only run one `Program`"
     );
+
     processes::die_with_parent();
     if let Some(command) = processes::relaunched_command() {
         arguments = [vec![naming::short_name().into()], command].concat();
@@ -142,6 +142,7 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
         .find(|command| command.name() == name)
         .expect("the definition has only these commands");
 
+    // With `--json` on any level of subcommands, also report a failure as JSON.
     let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
     let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
     command.run(matches).inspect_err(|failure| {
@@ -155,6 +156,7 @@ fn own_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
+/// Builds the clap definition of the whole command line, including its version and help.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
     let version = match &catalog.version {
@@ -163,10 +165,9 @@ fn definition(commands: &[Command]) -> clap::Command {
     };
     let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
 
-    let layouts = hovercraft_core::LAYOUTS
+    let layouts: Vec<String> = hovercraft_core::LAYOUTS
         .iter()
-        .chain(&hovercraft_runtime::storage::LAYOUTS);
-    let layouts: Vec<String> = layouts
+        .chain(&hovercraft_runtime::storage::LAYOUTS)
         .map(|(name, number)| format!("{name} {number}"))
         .collect();
 

@@ -17,20 +17,19 @@ use super::{all_commands, help};
 use crate::definition::{Command, Section};
 use crate::naming;
 
-/// A hidden option that marks a stub. Its default value passes the command path from the parser to
-/// the matches.
+/// Id of a hidden option that marks a stub. Its default value carries the command's path to
+/// [`Invocation::from_matches`].
 const PATH: &str = "hovercraft-path";
-/// Collects everything after the first [`WORDS`] arguments.
+/// Id of the positional that collects everything after the first [`WORDS`] arguments.
 const REST: &str = "hovercraft-rest";
-/// Collects everything after `--`.
 const ESCAPED: &str = "hovercraft-escaped";
-/// The host's global options are recognized among this many arguments. Each needs its own
+/// The number of arguments among which the host's global options are recognized. Each needs its own
 /// positional, because clap stops looking for options inside a multi-value one.
 const WORDS: usize = 32;
 
 thread_local! {
-    /// Commands that the host defines itself. This is global because a derived parser first asks a
-    /// flattened variant's `has_subcommand`, which only receives the name.
+    /// Names of our commands that the host defines itself. This can't be stored in the parser,
+    /// because clap's `has_subcommand` receives only the name.
     static SHADOWED: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
 }
 
@@ -144,7 +143,7 @@ fn shadow(name: &str) {
 /// each is replaced with an empty, hidden one under another name.
 fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
     let is_stub = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH);
-    let taken: BTreeSet<String> = host
+    let host_names: BTreeSet<String> = host
         .get_subcommands()
         .filter(|command| !is_stub(command))
         .flat_map(|command| command.get_all_aliases().chain([command.get_name()]))
@@ -152,7 +151,7 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
         .collect();
 
     host.mut_subcommands(|command| {
-        if !is_stub(&command) || !taken.contains(command.get_name()) {
+        if !is_stub(&command) || !host_names.contains(command.get_name()) {
             return command;
         }
         shadow(command.get_name());
@@ -160,8 +159,8 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
     })
 }
 
-/// Completes a stub when clap reaches it, since only then does it have its full path and the host's
-/// global options.
+/// Gives a stub its arguments and help. This is deferred until clap reaches the stub, because only
+/// then does it have its full path and the host's global options.
 pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command {
     let name = stub.get_name().to_owned();
     let Some(command) = offered(optional).find(|command| command.name() == name) else {
@@ -185,15 +184,15 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         .find_subcommand_mut(&name)
         .expect("it was just added");
 
-    let mut ours = BTreeSet::new();
-    collect_flags(real, &mut ours);
+    let mut our_flags = BTreeSet::new();
+    collect_flags(real, &mut our_flags);
     let stub = stub
         .disable_help_flag(true)
-        .disable_version_flag(ours.contains("--version"))
+        .disable_version_flag(our_flags.contains("--version"))
         .infer_long_args(false)
         .mut_arg(PATH, |arg| arg.default_value(path))
         .mut_args(|arg| {
-            if flags(&arg).any(|flag| ours.contains(&flag)) {
+            if flags(&arg).any(|flag| our_flags.contains(&flag)) {
                 disable_option(arg)
             } else {
                 arg
@@ -242,10 +241,10 @@ fn flags(arg: &Arg) -> impl Iterator<Item = String> {
         .chain(shorts.map(|short| format!("-{short}")))
 }
 
-fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
-    all.extend(command.get_arguments().flat_map(flags));
+fn collect_flags(command: &clap::Command, found: &mut BTreeSet<String>) {
+    found.extend(command.get_arguments().flat_map(flags));
     for subcommand in command.get_subcommands() {
-        collect_flags(subcommand, all);
+        collect_flags(subcommand, found);
     }
 }
 

@@ -16,16 +16,12 @@ use super::outage::{FIND_OUT_WHY, halt_remedy, outage};
 use crate::output::{counted, short_bytes, short_time};
 use crate::reports::{counter, describe_quota, waits};
 
-/// The highest median sync time for a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-/// With fewer missed requests than this, the loss rate may be noise.
 const MISSED_MIN: u64 = 3;
-/// The largest harmless clock skew, in seconds.
 const SKEW_MAX: f64 = 2.0;
 
 /// Name of the overload finding.
 pub const OVERLOADED: &str = "Overloaded";
-/// Findings that an outage already covers or implies.
 const PART_OF_OUTAGE: [&str; 7] = [
     "NodeDown",
     "NodeWaiting",
@@ -52,12 +48,12 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         diagnose_node(interval, node, &mut findings);
     }
 
-    let down = |name: String| {
+    let node_down = |name: String| {
         Warning
             .of("NodeDown", format!("{name} does not answer"))
             .todo(FIND_OUT_WHY)
     };
-    findings.extend(interval.silent.iter().map(|id| down(format!("n{id}"))));
+    findings.extend(interval.silent.iter().map(|id| node_down(format!("n{id}"))));
     if let Some(leader) = interval.leader() {
         for id in &leader.awaited {
             let what = format!("n{id} has lost its state and has not rejoined");
@@ -90,7 +86,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     }
 
     let silent_roles = interval.roles.iter().filter(|(_, reply)| reply.is_none());
-    findings.extend(silent_roles.map(|(name, _)| down(format!("the {name}"))));
+    findings.extend(silent_roles.map(|(name, _)| node_down(format!("the {name}"))));
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -121,7 +117,6 @@ fn diagnose_node(interval: &Interval, node: &Activity, findings: &mut Vec<Findin
     }
 }
 
-/// Reports a configured address that leads to a node of another group.
 pub(crate) fn other_group<'a>(
     config: &ClusterConfig,
     reports: impl IntoIterator<Item = &'a StatusReport>,
@@ -171,7 +166,7 @@ pub(crate) fn two_clusters<'a>(
     Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
-/// Reports a node that is waiting for a cluster. Its own status supplies the remedy.
+/// Reports a node that is waiting for a cluster. The node's reason has the form "cause. remedy".
 fn waiting(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
     let (what, todo) = reason
@@ -181,6 +176,7 @@ fn waiting(node: &Activity) -> Finding {
     Warning.of("NodeWaiting", what).todo(format!("{todo}."))
 }
 
+/// Reports a replica whose state differs from the others', or has differed since it started.
 fn diverged(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let (severity, what) = if let Some(index) = node.now.diverged_at {
@@ -206,7 +202,7 @@ fn diverged(node: &Activity) -> Option<Finding> {
                 .todo("Read the node's log."),
         );
     };
-    let choice = match node.now.disputed_at {
+    let next_step = match node.now.disputed_at {
         Some(_) => {
             " If all nodes are running, choose the correct state with `hovercraft cluster \
              accept-state NODE`."
@@ -217,7 +213,7 @@ fn diverged(node: &Activity) -> Option<Finding> {
         None => "",
     };
     let what = format!("{what}. {}", difference.summary());
-    let todo = format!("{}.{choice}", difference.remedy());
+    let todo = format!("{}.{next_step}", difference.remedy());
     Some(severity.of("ReplicaDiverged", what).todo(todo))
 }
 
@@ -231,12 +227,13 @@ fn halted(node: &Activity) -> Option<Finding> {
     Some(Critical.of("ServiceHalted", what).todo(todo))
 }
 
-/// Reports a binary that is too old for the active format. It may no longer understand the leader,
-/// and so can't find that out itself.
+/// Reports a node whose binary is too old for the active format. The node can't detect this itself,
+/// because it may no longer understand the leader.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
     let supported = node.now.build_format;
     let active = leader.active_format;
-    if !(1..active).contains(&supported) {
+    let is_too_old = supported != 0 && supported < active;
+    if !is_too_old {
         return None;
     }
 
@@ -255,7 +252,7 @@ fn unused_aggregator(interval: &Interval) -> Option<Finding> {
         .iter()
         .any(|(name, reply)| *name == "aggregator" && reply.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
-        .map(|end| interval.increase(&format!("node.aggregator_arms_{end}")));
+        .map(|outcome| interval.increase(&format!("node.aggregator_arms_{outcome}")));
     if !is_running || unanswered == 0 || confirmed + late > 0 {
         return None;
     }
@@ -266,6 +263,8 @@ fn unused_aggregator(interval: &Interval) -> Option<Finding> {
     Some(Advice.of("aggregator", what).todo(todo))
 }
 
+/// Reports a node that wasn't ready at either end of the interval, unless a halt or divergence
+/// explains that.
 fn behind(node: &Activity) -> Option<Finding> {
     let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
     if has_other_cause || node.before.unready().is_none() {
@@ -287,8 +286,8 @@ fn behind(node: &Activity) -> Option<Finding> {
 
 fn slow_disk(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
-    let has_waited = counter(&node.before, "disk.batches_waiting") > 0;
-    let hangs = has_waited
+    let had_backlog = counter(&node.before, "disk.batches_waiting") > 0;
+    let is_stuck = had_backlog
         && node.increase("process.uptime_us") > 0
         && node.increase("disk.batches_written") == 0;
 
@@ -296,7 +295,7 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
         Some(median) if median > SYNC_MAX => {
             format!("a sync takes {} on the disk of n{id}", short_time(median))
         }
-        None if hangs && node.value("disk.batches_waiting") > 0 => {
+        None if is_stuck && node.value("disk.batches_waiting") > 0 => {
             format!("the disk of n{id} has not completed any writes")
         }
         _ => return None,
@@ -336,7 +335,8 @@ fn full_disk(node: &Activity) -> Option<Finding> {
 
 fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
     let quota = leader.quota?;
-    if quota.used == 0 || quota.used < quota.bytes - quota.bytes / 5 {
+    let threshold = quota.bytes - quota.bytes / 5;
+    if quota.used == 0 || quota.used < threshold {
         return None;
     }
 
@@ -352,6 +352,8 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
 pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
+    const GIB: u64 = 1 << 30;
+
     let quota = node.now.quota?;
     let disk = DiskSpace {
         available: node.value("disk.available_bytes"),
@@ -368,9 +370,11 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         return None;
     }
 
-    // The default assumes a dedicated disk, but a shared one is fine while there's little data.
-    let is_ample = disk.size >= needed && disk.available.saturating_sub(1 << 30) / 10 >= quota.used;
-    if !quota.is_explicit && (quota.used == 0 || is_ample) {
+    // The default quota assumes a dedicated disk, but a shared one is fine while the tables use at
+    // most a tenth of its free space.
+    let has_ample_space =
+        disk.size >= needed && disk.available.saturating_sub(GIB) / 10 >= quota.used;
+    if !quota.is_explicit && (quota.used == 0 || has_ample_space) {
         return None;
     }
 
@@ -421,22 +425,23 @@ fn failed_snapshot(node: &Activity) -> Option<Finding> {
 fn clock_jump(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let what = match (node.now.clock_jump_s, node.now.median_jump_s) {
-        (Some(by), _) => {
-            let side = if by > 0 { "ahead" } else { "back" };
+        (Some(jump_s), _) => {
+            let side = if jump_s > 0 { "ahead" } else { "back" };
             format!(
                 "the clock of n{id} has jumped {side} by {} s, and the node rejects that time",
-                by.unsigned_abs()
+                jump_s.unsigned_abs()
             )
         }
-        (None, Some(by)) => {
-            let side = if by > 0 { "ahead of" } else { "behind" };
+        (None, Some(jump_s)) => {
+            let side = if jump_s > 0 { "ahead of" } else { "behind" };
             format!(
                 "most clocks are {} s {side} the cluster's time of day, and n{id} rejects them",
-                by.unsigned_abs()
+                jump_s.unsigned_abs()
             )
         }
         (None, None) => return None,
     };
+
     let todo = "Check `date` on all nodes and correct any wrong clocks. If they are all right, run \
                 `hovercraft cluster accept-time`.";
     Some(Warning.of("ClockJumped", what).todo(todo))
@@ -481,7 +486,12 @@ fn wrong_key(node: &Activity) -> Option<Finding> {
     Some(Warning.of("WrongKey", what).todo(todo))
 }
 
+/// Reports a node that misses the clients' requests: `NodeDeaf` if it misses nearly all of them,
+/// and `PacketLoss` if it misses some.
 fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
+    const DEAF_SHARE_MIN: f64 = 0.9;
+    const HARMLESS_SHARE_MAX: f64 = 0.02;
+
     let id = node.now.node;
     let fetched = node.increase("node.bodies_fetched");
     // A node that is catching up fetches requests even on a healthy network.
@@ -490,32 +500,37 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     }
 
     let appended = node.now.last.saturating_sub(node.before.last);
-    let share = if fetched < MISSED_MIN {
+    let missed_share = if fetched < MISSED_MIN {
         0.0
     } else {
         fetched as f64 / appended.max(fetched) as f64
     };
 
-    // A deaf node doesn't need to fetch anything while clients are sending it copies.
-    let arrived = |node: &Activity| node.increase("socket.received_datagrams.group_requests");
-    let is_left_out = arrived(node) == 0
+    // A deaf node fetches nothing while clients send it unicast copies, so also compare its
+    // multicast traffic with that of the other nodes.
+    let group_datagrams =
+        |node: &Activity| node.increase("socket.received_datagrams.group_requests");
+    let gets_only_copies = group_datagrams(node) == 0
         && node.increase("node.requests_received") >= MISSED_MIN
         && interval
             .nodes
             .iter()
-            .any(|other| arrived(other) >= MISSED_MIN);
-    if share > 0.9 || is_left_out {
+            .any(|other| group_datagrams(other) >= MISSED_MIN);
+    if missed_share > DEAF_SHARE_MIN || gets_only_copies {
         let what =
             format!("requests sent to all nodes do not reach n{id}, so it needs a copy of each");
         let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set \
                     fan_out = \"unicast\".";
         return Some(Warning.of("NodeDeaf", what).todo(todo));
     }
-    if share <= 0.02 {
+    if missed_share <= HARMLESS_SHARE_MAX {
         return None;
     }
 
-    let what = format!("n{id} has missed {:.0} % of the requests", share * 100.0);
+    let what = format!(
+        "n{id} has missed {:.0} % of the requests",
+        missed_share * 100.0
+    );
     let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
         0 => "Check its link and the path MTU (`ip -s link`).",
         _ => {
@@ -574,7 +589,8 @@ pub(crate) fn overload_of<'a>(
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 
-/// An overload is only advice, because the cluster is still serving as fast as it can.
+/// Reports an overloaded node, or a network role that refuses requests. This is only advice,
+/// because the cluster is still serving as fast as it can.
 fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
     // Check every node, because behind a router each unreplicated node decides for itself.
@@ -585,16 +601,17 @@ fn overload(interval: &Interval) -> Option<Finding> {
     let (role, refused) = interval
         .roles
         .iter()
-        .find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
+        .find_map(|(role, refused)| Some((role, refused.filter(|count| *count > 0)?)))?;
     let what = format!("the {role} has refused {}", counted(refused, "request"));
     let todo = "Reduce the load. If the nodes are idle, raise that process's limit.";
     Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 
+/// Reports when more than 1% of the operations were slow, naming the stage that took the most time.
 fn slow_operations(interval: &Interval) -> Option<Finding> {
     let slow = interval.increase("operation.slow");
-    let all = interval.histogram(TOTAL).count();
-    if slow <= all / 100 {
+    let total = interval.histogram(TOTAL).count();
+    if slow <= total / 100 {
         return None;
     }
 
@@ -604,12 +621,12 @@ fn slow_operations(interval: &Interval) -> Option<Finding> {
         "Profile the service.",
         "Check the size of replies, and the links to the clients.",
     ];
-    let time = |stage: &str| interval.histogram(&stage_name(stage)).sum_ns as u64;
+    let time_in = |stage: &str| interval.histogram(&stage_name(stage)).sum_ns as u64;
     let (stage, todo) = STAGES
         .into_iter()
         .zip(remedies)
-        .max_by_key(|(stage, _)| time(stage))?;
-    let what = format!("{slow} of {all} operations were slow, mostly in the `{stage}` stage");
+        .max_by_key(|(stage, _)| time_in(stage))?;
+    let what = format!("{slow} of {total} operations were slow, mostly in the `{stage}` stage");
     Some(Warning.of("OperationsSlow", what).todo(todo))
 }
 

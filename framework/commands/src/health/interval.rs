@@ -22,7 +22,8 @@ pub struct Activity {
     pub before: StatusReport,
     /// The report at the end of the interval.
     pub now: StatusReport,
-    /// Seconds by which the node's clock is at least ahead of ours, or behind it if negative.
+    /// How far the node's clock is ahead of ours, in seconds, or negative if it's behind. This is a
+    /// lower bound.
     pub clock_ahead: f64,
 }
 
@@ -118,9 +119,9 @@ impl Activity {
                 .find(|found| found.name == name)
                 .cloned()
         };
-        let mut new = find(&self.now).unwrap_or_default();
-        new.subtract(&find(&self.before).unwrap_or_default());
-        new
+        let mut added = find(&self.now).unwrap_or_default();
+        added.subtract(&find(&self.before).unwrap_or_default());
+        added
     }
 }
 

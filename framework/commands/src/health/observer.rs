@@ -24,7 +24,7 @@ pub struct Observer {
     /// A connection per node id, so that an unresponsive node doesn't delay the others.
     nodes: BTreeMap<u32, NodeConnection>,
     roles: Vec<ObservedRole>,
-    /// Epoch of the membership behind `nodes`, or 0 while they come from the configuration.
+    /// Epoch of the membership that `nodes` came from, or 0 if it came from the configuration.
     epoch: u64,
     last: Interval,
 }
@@ -39,24 +39,23 @@ struct NodeConnection {
 struct ObservedRole {
     name: &'static str,
     address: Address,
-    /// Total rejected requests as of the last poll, if it was answered.
     refused: Option<u64>,
 }
 
 impl ObservedRole {
     /// Returns the number of requests rejected since the last poll, or `None` without a reply.
     fn poll(&mut self, options: &ClientOptions) -> Option<u64> {
-        let before = self.refused.take();
+        let previous_total = self.refused.take();
         let status = admin::role_status(options, self.address).ok()?;
-        let now = status
+        let total = status
             .counters
             .iter()
             .filter(|counter| counter.name.contains(".requests_refused"))
             .map(|counter| counter.value)
             .sum::<u64>();
 
-        self.refused = Some(now);
-        Some(now.saturating_sub(before.unwrap_or(now)))
+        self.refused = Some(total);
+        Some(total.saturating_sub(previous_total.unwrap_or(total)))
     }
 }
 
@@ -119,6 +118,7 @@ impl Observer {
             return false;
         };
 
+        // A node that is silent to us but in step with the leader may have changed its address.
         let is_reached_by_leader = |id: &u32| {
             leader
                 .peers
@@ -150,8 +150,12 @@ impl Observer {
         self.options.nodes = members.collect();
 
         let connected = self.nodes.iter().map(|(id, node)| (*id, node.address));
-        let wanted = self.options.nodes.iter();
-        connected.ne(wanted.map(|(node, address)| (u32::from(node.0), *address)))
+        let wanted = self
+            .options
+            .nodes
+            .iter()
+            .map(|(node, address)| (u32::from(node.0), *address));
+        connected.ne(wanted)
     }
 
     /// Polls every process once. Fails if no node reports and any rejects our key, rather than
@@ -162,17 +166,17 @@ impl Observer {
         let mut replies = BTreeMap::new();
         let mut forbidden = None;
         thread::scope(|scope| {
-            let asked = self.nodes.iter_mut().map(|(id, node)| {
-                let ask = move || ask_node(&mut node.operator, node.address, last);
-                (*id, scope.spawn(ask))
-            });
-            let asked: Vec<_> = asked.collect();
+            let mut threads = Vec::new();
+            for (id, node) in &mut self.nodes {
+                let query = move || ask_node(&mut node.operator, node.address, last);
+                threads.push((*id, scope.spawn(query)));
+            }
 
             for role in &mut self.roles {
                 interval.roles.push((role.name, role.poll(&self.options)));
             }
 
-            for (id, thread) in asked {
+            for (id, thread) in threads {
                 let reply = thread
                     .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -190,26 +194,26 @@ impl Observer {
             return Err(Failure::new(error));
         }
 
-        // If all nodes share one host name, only the reports say which address is whose.
-        let mut rest = std::mem::take(&mut self.nodes);
-        for (node, (asked, activity)) in replies {
-            if let Some(connection) = rest.remove(&asked) {
-                self.nodes.insert(node, connection);
+        // If all nodes share one host name, only the reports say which address is whose, so store
+        // each connection under the id that it reported.
+        let mut unanswered = std::mem::take(&mut self.nodes);
+        for (reported_id, (expected_id, activity)) in replies {
+            if let Some(connection) = unanswered.remove(&expected_id) {
+                self.nodes.insert(reported_id, connection);
             }
             interval.nodes.push(activity);
-            if node != asked {
+            if reported_id != expected_id {
                 self.epoch = 0;
             }
         }
 
-        rest.retain(|id, _| !self.nodes.contains_key(id));
-        interval.silent.extend(rest.keys());
-        self.nodes.extend(rest);
+        unanswered.retain(|id, _| !self.nodes.contains_key(id));
+        interval.silent.extend(unanswered.keys());
+        self.nodes.extend(unanswered);
         Ok(interval)
     }
 }
 
-/// Yields the name and address of each configured network role.
 pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
     let aggregator = config.aggregator().map(|address| ("aggregator", address));
     let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
@@ -225,14 +229,19 @@ fn ask_node(
     address: Address,
     last: &Interval,
 ) -> Result<Activity, OperatorError> {
-    let asked = wall_time();
+    let sent_at = wall_time();
     let report = operator.status(address, TIMEOUT)?;
-    // A synchronised clock would read between the times of our query and its reply.
-    let ahead = match counter(&report, "process.time_us") {
+
+    // A synchronised clock would read between the times of our query and its reply, so only the
+    // distance from that range counts as skew.
+    let clock_ahead = match counter(&report, "process.time_us") {
         0 => 0.0,
-        time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,
+        node_time => {
+            let nearest_in_range = node_time.max(sent_at).min(wall_time());
+            (node_time as f64 - nearest_in_range as f64) / 1e6
+        }
     };
 
     let before = last.node(report.node).map(|last| &last.now);
-    Ok(Activity::new(before, report, ahead))
+    Ok(Activity::new(before, report, clock_ahead))
 }

@@ -12,8 +12,8 @@ use crate::output::short_time;
 use crate::reports::waits;
 
 pub(super) const NOT_SERVING: &str = "NotServing";
-/// The remedy for a silent process, which may well be running: an embedded node is silent while it
-/// restarts after a failure, and only its log and `/readyz` say why.
+/// The remedy for a silent process. It may well be running, because an embedded node is silent
+/// while it restarts after a failure.
 pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for \
     the reason. If it is not running, start it. If it reports no fault, check its address, its key \
     file and the firewall.";
@@ -75,8 +75,10 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
     })
 }
 
-/// A stalled leader looks idle to its followers, so their word only counts if no leader answers. In
-/// that case, it may be unreachable only from this machine.
+/// Returns whether the cluster is serving, according to the leader of the highest term.
+///
+/// A stalled leader looks idle to its followers, so their reports count only if no leader answers.
+/// The leader may then be unreachable only from this machine.
 fn serves(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports
@@ -88,8 +90,8 @@ fn serves(reports: &[&StatusReport]) -> bool {
     }
 }
 
-/// Finds an earlier node that is waiting for the same reason, to avoid repeating several sentences
-/// for every node before `cluster init`.
+/// Returns an earlier node that is waiting for the same reason as `report`, so that the output
+/// needn't repeat the reason for every node.
 fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Option<u32> {
     if !report.is_waiting() {
         return None;
@@ -104,7 +106,6 @@ fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Opt
     }
 }
 
-/// Describes a node's report, with any remedy that's specific to it.
 fn describe(report: &StatusReport) -> String {
     let StatusReport {
         node,
@@ -150,28 +151,31 @@ fn can_vote(report: &StatusReport) -> bool {
     !report.is_waiting() && report.damage.is_none()
 }
 
+/// Advises how to regain a majority of `voters`. The last resort is a backup, or recovery from the
+/// node with the longest readable log.
 fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
     const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
     let has_state = |report: &StatusReport| {
         !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state)
     };
     let survivors = || reports.iter().filter(|report| has_state(report));
-    let readable = |report: &StatusReport| {
+    let last_readable = |report: &StatusReport| {
         report
             .damage
             .map_or(report.last, |lost| lost.index.saturating_sub(1))
     };
 
-    let last_resort =
-        match survivors().max_by_key(|report| (readable(report), voters.contains(&report.node))) {
-            Some(best) => format!(
-                "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after \
-                 entry {}",
-                best.node,
-                readable(best)
-            ),
-            None => RESTORE.to_owned(),
-        };
+    let best_survivor =
+        survivors().max_by_key(|report| (last_readable(report), voters.contains(&report.node)));
+    let last_resort = match best_survivor {
+        Some(best) => format!(
+            "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after entry \
+     {}",
+            best.node,
+            last_readable(best)
+        ),
+        None => RESTORE.to_owned(),
+    };
 
     let is_missing = |id: &u32| {
         reports

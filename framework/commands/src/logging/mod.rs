@@ -34,10 +34,10 @@ pub(super) fn subscribe(level: LevelFilter) {
 fn install(level: LevelFilter) {
     log_output::start();
 
-    let wanted = std::env::var("RUST_LOG").unwrap_or_default();
-    let parsed = wanted.parse::<Targets>();
+    let rust_log = std::env::var("RUST_LOG").unwrap_or_default();
+    let parsed = rust_log.parse::<Targets>();
     let filter = match &parsed {
-        Ok(levels) if !wanted.is_empty() => levels.clone(),
+        Ok(levels) if !rust_log.is_empty() => levels.clone(),
         _ => Targets::new().with_default(level),
     };
 
@@ -65,7 +65,7 @@ fn install(level: LevelFilter) {
     _ = subscriber.try_init();
     if let Err(error) = parsed {
         tracing::warn!(
-            RUST_LOG = wanted,
+            RUST_LOG = rust_log,
             %error,
             "using the level `info`; set RUST_LOG to a level such as `debug`"
         );

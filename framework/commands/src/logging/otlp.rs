@@ -25,7 +25,6 @@ use crate::naming::short_name;
 
 /// Spans beyond this backlog are dropped and counted.
 const QUEUE_MAX: usize = 4096;
-/// Spans per request.
 const BATCH_MAX: usize = 512;
 /// Applies to each request, and to the final flush.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +40,6 @@ enum Item {
     },
 }
 
-/// The `tracing` layer that queues spans for export.
 pub(super) struct Exporter(&'static SyncSender<Item>);
 
 impl Exporter {
@@ -62,6 +60,7 @@ impl Exporter {
                 return Err(error.into());
             }
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -114,23 +113,24 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
     }
 }
 
+/// Sends the queued spans to the collector in batches, and warns if any are lost.
 fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
     hovercraft_platform::capabilities::drop_in_helper_thread();
     let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| short_name().to_owned());
     let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
 
-    let mut reported = 0;
+    let mut dropped_at_last_warning = 0;
     while let Ok(first) = items.recv() {
         let mut batch: Vec<Item> = [first]
             .into_iter()
             .chain(items.try_iter())
             .take(BATCH_MAX)
             .collect();
-        let span = |item: &mut Item| match item {
+        let take_span = |item: &mut Item| match item {
             Item::Span(fields) => Some(fields.take_span()),
             Item::Flush { .. } => None,
         };
-        let spans: Vec<Value> = batch.iter_mut().filter_map(span).collect();
+        let spans: Vec<Value> = batch.iter_mut().filter_map(take_span).collect();
         if spans.is_empty() {
             continue;
         }
@@ -143,8 +143,8 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
         let lost = if sent.is_err() { spans.len() as u64 } else { 0 };
         let dropped = DROPPED.fetch_add(lost, Ordering::Relaxed) + lost;
         // Back off exponentially, so that an unreachable collector can't flood the log.
-        if dropped > 2 * reported {
-            reported = dropped;
+        if dropped > 2 * dropped_at_last_warning {
+            dropped_at_last_warning = dropped;
             let error = sent.err().unwrap_or_else(|| "too many spans".into());
             tracing::warn!(
                 dropped,
@@ -175,11 +175,11 @@ async fn post(uri: &Uri, body: String) -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// A sampled span's fields. See [`TRACE_TARGET`].
 #[derive(Default)]
 struct Fields(Map<String, Value>);
 
 impl Fields {
+    /// Converts the fields into an OTLP span. Those that OTLP doesn't define become attributes.
     fn take_span(&mut self) -> Value {
         const INTERNAL: u8 = 1;
         const SERVER: u8 = 2;

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use crate::output::Table;
 
-/// Returns a name such as `n2`, or `n2.3` for a later incarnation.
 pub(crate) fn name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),
@@ -15,7 +14,6 @@ pub(crate) fn name(id: MemberId) -> String {
     }
 }
 
-/// Summarizes the epoch and leader in one line.
 pub(crate) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
     let leader = match report.leader {
@@ -72,8 +70,11 @@ pub(crate) fn to_json(report: &MembersReport) -> Value {
             "host": report.membership.names.get(id).map(HostName::as_str),
         })
     });
-    let removed = report.membership.removed.iter();
-    let removed = removed.map(|(node, last)| json!({ "node": node.0, "incarnation": last.0 }));
+    let removed = report
+        .membership
+        .removed
+        .iter()
+        .map(|(node, incarnation)| json!({ "node": node.0, "incarnation": incarnation.0 }));
     json!({
         "epoch": report.membership.epoch,
         "leader": report.leader.map(|leader| leader.0),

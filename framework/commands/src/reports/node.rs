@@ -23,7 +23,6 @@ pub fn counter(report: &StatusReport, name: &str) -> u64 {
         .map_or(0, |counter| counter.value)
 }
 
-/// Words that mark a counter as counting drops.
 const DROPS: [&str; 11] = [
     "refused",
     "dropped",
@@ -62,18 +61,16 @@ pub fn waits(report: &StatusReport) -> String {
     )
 }
 
-/// Describes the active version and what the next upgrade is waiting for, if any node knows.
 pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
-    let known = reports
+    let newest = reports
         .into_iter()
-        .filter(|report| report.active_version > 0);
-    let newest =
-        known.max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
+        .filter(|report| report.active_version > 0)
+        .max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
     let since = match newest.version_since {
         0 => String::new(),
         index => format!(" since entry {index}"),
     };
-    let next = match &newest.upgrade_waits {
+    let next_upgrade = match &newest.upgrade_waits {
         Some(reason) => format!("; {reason}"),
         None if newest.is_upgrade_held => {
             "; an operator has put the next upgrade on hold".to_owned()
@@ -86,7 +83,7 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
         String::new()
     };
     Some(format!(
-        "version {} of {} is active{format}{since}{next}",
+        "version {} of {} is active{format}{since}{next_upgrade}",
         newest.active_version, newest.service
     ))
 }

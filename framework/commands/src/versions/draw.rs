@@ -14,7 +14,6 @@ use crate::output::Failure;
 use crate::replica::{Call, Replica};
 use crate::requests::{Draw, missing_requests};
 
-/// Parts per history. Each ends with a snapshot.
 const PARTS: usize = 2;
 
 const PART_ENTRIES_MAX: usize = 120;
@@ -23,10 +22,8 @@ const PART_ENTRIES_MAX: usize = 120;
 /// contains one.
 const PART_ENTRIES_MIN: usize = 100;
 
-/// A part ends early once its text reaches this size.
 const PART_BYTES_MAX: usize = 16_000;
 
-/// Each client has at most one session at a time.
 const CLIENTS: usize = 3;
 
 /// Limits how far to jump ahead to a timer, since a far-future one may mean "never".
@@ -34,16 +31,16 @@ const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
 /// Records a random history. Without `requests`, it uses random values of the request type.
 ///
-/// Fails if the service's types can't be described, no request can be generated, or the service
-/// panics on a write or is nondeterministic.
+/// Fails if no request can be generated, or the service has indescribable types, panics on a write
+/// or is nondeterministic.
 pub(super) fn draw(
     candidate: &Candidate,
     name: &str,
     requests: Option<&Draw>,
 ) -> Result<Recording, Failure> {
     let versions = candidate.versions(name).map_err(cannot_record)?;
-    let own = versions.own();
-    let trial = Trial::new(candidate, own, own);
+    let current = versions.own();
+    let trial = Trial::new(candidate, current, current);
     let mut log = Log {
         candidate,
         requests,
@@ -58,7 +55,7 @@ pub(super) fn draw(
 
     let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
     let mut recording = Recording {
-        descriptor: (**own).clone(),
+        descriptor: (**current).clone(),
         parts,
     };
 
@@ -75,20 +72,20 @@ pub(super) fn draw(
     Ok(recording)
 }
 
-fn cannot_record(why: impl std::fmt::Display) -> Failure {
-    Failure::new(format!("cannot record this version: {why}"))
+fn cannot_record(reason: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("cannot record this version: {reason}"))
 }
 
-/// Removes reads whose reply varies between instances. That's legal, because only one node executes
-/// a read, so it may depend on `HashMap` iteration order.
+/// Removes the reads whose reply varies between replays. Only one node executes a read, so its
+/// reply may legally depend on `HashMap` iteration order.
 fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     let mut varying = Vec::new();
-    for course in [Course::Whole; COPIES]
+    let modes = [Course::Whole; COPIES]
         .into_iter()
-        .chain(Course::all(recording))
-    {
+        .chain(Course::all(recording));
+    for mode in modes {
         // The replay afterwards reports any other problem.
-        _ = course.run(trial, recording, &mut |replica, step| {
+        _ = mode.run(trial, recording, &mut |replica, step| {
             if !is_same(&trial.execute(replica, step), &step.facts) {
                 varying.push(step.index);
             }
@@ -102,7 +99,6 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     }
 }
 
-/// A simulated log of random entries, and the replica that executes it.
 struct Log<'a> {
     candidate: &'a Candidate,
     requests: Option<&'a Draw>,
@@ -113,24 +109,25 @@ struct Log<'a> {
     index: u64,
     now: Instant,
     sessions: [Option<ClientId>; CLIENTS],
-    /// Used in rotation, because so few sessions end that a random choice could miss a reason.
+    /// The reasons for ending a session. They are used in rotation, because so few sessions end
+    /// that a random choice could miss one.
     ends: [SessionEnd; 3],
 }
 
 impl Log<'_> {
-    /// Generates and executes entries, then takes a snapshot.
     fn part(&mut self) -> Result<Part, Failure> {
         let mut steps = Vec::new();
-        let mut bytes = 0;
-        for entries in 1..=PART_ENTRIES_MAX {
-            let first = steps.len();
+        let mut text_len = 0;
+        for entry_count in 1..=PART_ENTRIES_MAX {
+            let first_new_step = steps.len();
             self.entry(&mut steps)?;
-            bytes += steps[first..]
+            text_len += steps[first_new_step..]
                 .iter()
                 .map(|step| step.to_string().len())
                 .sum::<usize>();
-            let can_end = entries >= PART_ENTRIES_MIN && self.next_timer().is_some();
-            if bytes >= PART_BYTES_MAX || can_end {
+
+            let can_end = entry_count >= PART_ENTRIES_MIN && self.next_timer().is_some();
+            if text_len >= PART_BYTES_MAX || can_end {
                 break;
             }
         }
@@ -157,21 +154,21 @@ impl Log<'_> {
             self.index += 1;
         }
 
-        let number = self.rng.random_range(0..CLIENTS);
-        steps.push(match self.sessions[number] {
+        let slot = self.rng.random_range(0..CLIENTS);
+        steps.push(match self.sessions[slot] {
             None => {
-                let client = *self.sessions[number].insert(ClientId(self.index));
+                let client = *self.sessions[slot].insert(ClientId(self.index));
                 self.execute(None, Call::SessionOpened(client), String::new())?
             }
             Some(client) if self.rng.random_ratio(1, 25) => {
-                self.sessions[number] = None;
+                self.sessions[slot] = None;
                 self.ends.rotate_left(1);
                 let call = Call::SessionClosed(client, self.ends[0]);
                 self.execute(None, call, String::new())?
             }
             Some(client) => {
                 let request = match self.requests {
-                    Some(draw) => draw(&mut self.rng, number as u64).1,
+                    Some(generate) => generate(&mut self.rng, slot as u64).1,
                     None => self
                         .candidate
                         .draw(&mut self.rng)
@@ -204,6 +201,8 @@ impl Log<'_> {
         self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
     }
 
+    /// Executes `call` at the current index and time, and returns it with its results. Fails if
+    /// anything other than a read panics.
     fn execute(
         &mut self,
         client: Option<ClientId>,

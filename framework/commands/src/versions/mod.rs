@@ -5,14 +5,7 @@
 //! the current code with the recorded version active, just as an upgraded node runs until its
 //! cluster switches versions.
 //!
-//! | Module | Purpose |
-//! |---|---|
-//! | `recording` | A file's contents and text format |
-//! | `trial` | Calls the service and describes the results |
-//! | `draw` | Generates a recording |
-//! | `replay` | Compares the current code with a recording |
-//!
-//! Only this module does I/O. The others are deterministic if the service is.
+//! Only this module does I/O. Its submodules are deterministic if the service is.
 
 mod draw;
 mod recording;
@@ -31,7 +24,6 @@ use crate::naming::binary_name;
 use crate::output::Failure;
 use crate::requests::Draw;
 
-/// The default directory for recordings.
 pub(crate) const DIRECTORY: &str = "versions";
 
 /// Checks the current code against every recorded version in `directory`.
@@ -102,7 +94,6 @@ pub(crate) fn record(
     ))
 }
 
-/// Replays `recording`, explaining the first difference.
 fn compare(
     candidate: &Candidate,
     name: &str,
@@ -146,7 +137,6 @@ fn compare(
     .todo(format!("{remedy}\n{alternative}").trim_start()))
 }
 
-/// Returns the shell command that records the current version in `directory`.
 fn record_command(directory: &Path) -> String {
     // `cargo run` replaces the first word. Any others are the path within a host's parser.
     let mut command = "cargo run --".to_owned();
@@ -173,7 +163,7 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
     let entries = entries
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", directory.display())))?;
 
-    let version = |entry: &fs::DirEntry| {
+    let version_of = |entry: &fs::DirEntry| {
         entry
             .file_name()
             .to_str()?
@@ -183,13 +173,13 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
     };
     Ok(entries
         .iter()
-        .filter_map(|entry| Some((version(entry)?, entry.path())))
+        .filter_map(|entry| Some((version_of(entry)?, entry.path())))
         .collect())
 }
 
 fn read(path: &Path, version: u32) -> Result<Recording, Failure> {
-    let unreadable = |why: String| {
-        Failure::new(format!("cannot read {}: {why}", path.display())).todo(
+    let unreadable = |reason: String| {
+        Failure::new(format!("cannot read {}: {reason}", path.display())).todo(
             "Restore the file from version control. Only a binary of that version can record \
              it again.",
         )

@@ -33,10 +33,8 @@ use crate::replica::{Call, Snapshot};
 
 const FORMAT: &str = "1";
 
-/// Every recording's clock starts on 1 January 2026.
 const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
 
-/// The lowest client key in a recording.
 const FIRST_KEY: u32 = 1000;
 
 const NANOS: u64 = 1_000_000_000;
@@ -63,7 +61,6 @@ pub(super) struct Recording {
 pub(super) struct Part {
     pub(super) steps: Vec<Step>,
     pub(super) snapshot: Snapshot,
-    /// The state in human-readable form.
     pub(super) text: String,
 }
 
@@ -76,7 +73,6 @@ pub(super) struct Step {
     /// `None` for timers and session callbacks.
     pub(super) client: Option<ClientId>,
     pub(super) call: Call,
-    /// The request in human-readable form.
     pub(super) text: String,
     pub(super) facts: Vec<Fact>,
 }
@@ -96,20 +92,21 @@ impl Step {
     /// Clients share four keys, and those with odd ids are operators, so that a history covers both
     /// sides of the service's access control.
     pub(super) fn context(&self, version: u32) -> QueryContext {
-        let at = context_at(self.index, self.now, version);
-        let Some(client) = self.client else { return at };
+        let context = context_at(self.index, self.now, version);
+        let Some(client) = self.client else {
+            return context;
+        };
 
-        let at = at
+        let context = context
             .with_client(client)
             .with_client_key(FIRST_KEY + (client.0 % 4) as u32);
         if client.0 % 2 == 1 {
-            at.with_operator_rights()
+            context.with_operator_rights()
         } else {
-            at
+            context
         }
     }
 
-    /// Describes the step for error messages, such as "step 3, timer 7".
     pub(super) fn title(&self) -> String {
         let call = match &self.call {
             Call::Write(_) => format!("the write {}", self.text),
@@ -175,7 +172,7 @@ impl fmt::Display for Step {
             Call::SessionClosed(client, end) => {
                 let (_, word) = SESSION_ENDS
                     .iter()
-                    .find(|(known, _)| known == end)
+                    .find(|(reason, _)| reason == end)
                     .ok_or(fmt::Error)?;
                 format!("{word} {}", client.0)
             }
@@ -194,7 +191,6 @@ impl fmt::Display for Step {
 }
 
 impl Recording {
-    /// Returns the context for an upgrade to `version` at the end of the history.
     pub(super) fn upgrade_context(&self, version: u32) -> QueryContext {
         match self.parts.iter().flat_map(|part| &part.steps).next_back() {
             Some(last) => context_at(last.index.saturating_add(1), last.now, version),
@@ -206,11 +202,10 @@ impl Recording {
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
+            let names_variant = step.text.starts_with(char::is_alphabetic)
+                && !self.descriptor.request_variants().is_empty();
             let name = match step.call {
-                Call::Write(_) | Call::Read(_)
-                    if step.text.starts_with(char::is_alphabetic)
-                        && !self.descriptor.request_variants().is_empty() =>
-                {
+                Call::Write(_) | Call::Read(_) if names_variant => {
                     step.text.split([' ', '(']).next().unwrap_or_default()
                 }
                 Call::Write(_) => "writes",
@@ -222,10 +217,14 @@ impl Recording {
             *counts.entry(name).or_default() += 1;
         }
 
-        let variants = self.descriptor.request_variants().iter();
-        let missing =
-            variants.filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)));
-        let missing: Vec<&str> = missing.map(|variant| variant.names.first()).collect();
+        let missing: Vec<&str> = self
+            .descriptor
+            .request_variants()
+            .iter()
+            .filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)))
+            .map(|variant| variant.names.first())
+            .collect();
+
         let counts: Vec<String> = counts
             .iter()
             .map(|(name, count)| format!("{count} {name}"))
@@ -324,17 +323,16 @@ impl FromStr for Recording {
     }
 }
 
-/// Parser state for the body of a recording.
 #[derive(Default)]
 struct Reader {
     parts: Vec<Part>,
-    /// Steps since the last snapshot.
     steps: Vec<Step>,
     has_ended: bool,
 }
 
 impl Reader {
-    /// Returns `None` if the line is malformed or out of place.
+    /// Parses one line into the current step or part. Returns `None` if the line is malformed or
+    /// out of place.
     fn read_line(&mut self, line: &str) -> Option<()> {
         if self.has_ended {
             return None;
@@ -375,7 +373,6 @@ impl Reader {
     }
 }
 
-/// Writes a line, with any `text` as a trailing comment.
 fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
     if text.is_empty() {
         writeln!(f, "{exact}")
@@ -393,10 +390,14 @@ pub(super) fn fingerprint(value: &[u8]) -> String {
     }
 }
 
-/// FNV-1a. Recordings depend on this never changing, which rules out the protocol's own hashes.
+/// Computes the FNV-1a hash. Recordings depend on it never changing, which rules out the protocol's
+/// own hashes.
 fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+
+    bytes.iter().fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
     })
 }
 

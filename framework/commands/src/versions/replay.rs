@@ -37,10 +37,10 @@ pub(super) enum Course {
 impl Course {
     /// Returns every way to replay `recording`, starting with [`Whole`](Self::Whole).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
-        let mut all = vec![Self::Whole];
-        all.extend((0..recording.parts.len()).map(Self::After));
-        all.push(Self::Restarting);
-        all
+        let mut modes = vec![Self::Whole];
+        modes.extend((0..recording.parts.len()).map(Self::After));
+        modes.push(Self::Restarting);
+        modes
     }
 
     /// Calls `execute` for each step, and returns the final replica and the snapshot written after
@@ -56,28 +56,30 @@ impl Course {
                 .restore(snapshot)
                 .map_err(|why| format!("The current code cannot restore the snapshot: {why}"))
         };
-        let (mut replica, first) = match self {
+        let (mut replica, first_part) = match self {
             Self::After(part) => (restore(&recording.parts[part].snapshot)?, part + 1),
             Self::Whole | Self::Restarting => (trial.start(), 0),
         };
-        let mut written = if first > 0 {
+        let mut snapshots = if first_part > 0 {
             vec![write(&replica)?]
         } else {
             Vec::new()
         };
 
-        for part in &recording.parts[first..] {
+        for part in &recording.parts[first_part..] {
             for step in &part.steps {
                 if matches!(self, Self::Restarting) {
                     replica = restore(&write(&replica)?)?;
                 }
                 execute(&mut replica, step)?;
             }
-            written.push(write(&replica)?);
+            snapshots.push(write(&replica)?);
         }
-        Ok((replica, written))
+        Ok((replica, snapshots))
     }
 
+    /// Wraps a difference in a finding. The run without restarts goes first, so any later
+    /// difference must be caused by restarting.
     fn finding(self, what: String) -> Finding {
         let node = match self {
             Self::Whole => return Finding { what, remedy: None },
@@ -97,40 +99,40 @@ pub(super) fn replay(
     name: &str,
     recording: &Recording,
 ) -> Result<(), Finding> {
-    let explained = |what: String| Finding {
+    let without_remedy = |what: String| Finding {
         what,
         remedy: Some(""),
     };
-    let versions = candidate.versions(name).map_err(explained)?;
+    let versions = candidate.versions(name).map_err(without_remedy)?;
     let recorded = &recording.descriptor;
     versions
         .check(recorded)
-        .map_err(|incompatibility| explained(incompatibility.to_string()))?;
+        .map_err(|incompatibility| without_remedy(incompatibility.to_string()))?;
 
-    let own = versions.own();
+    let current = versions.own();
     let comparison = Comparison {
         candidate,
-        own,
+        own: current,
         recording,
-        old: Trial::new(candidate, own, recorded),
-        new: Trial::new(candidate, own, own),
+        old: Trial::new(candidate, current, recorded),
+        new: Trial::new(candidate, current, current),
     };
 
     let mut replicas = Vec::new();
-    for course in Course::all(recording) {
+    for mode in Course::all(recording) {
         let replica = comparison
-            .history(course)
-            .map_err(|what| course.finding(what))?;
+            .history(mode)
+            .map_err(|what| mode.finding(what))?;
         replicas.push(replica);
     }
 
-    if recorded.version() == own.version() {
+    if recorded.version() == current.version() {
         return Ok(());
     }
     comparison.upgrade(replicas).map_err(|why| Finding {
         what: format!(
             "The upgrade to version {} fails at the end of the history: {why}",
-            own.version()
+            current.version()
         ),
         remedy: Some(UPGRADE_REMEDY),
     })
@@ -146,18 +148,17 @@ struct Comparison<'a> {
     candidate: &'a Candidate,
     own: &'a Descriptor,
     recording: &'a Recording,
-    /// The current code with the recorded version active.
     old: Trial<'a>,
-    /// The current code with its own version active.
     new: Trial<'a>,
 }
 
 impl Comparison<'_> {
     /// Replays the history, comparing results and snapshots, and returns the final replica.
-    fn history(&self, course: Course) -> Result<Replica, String> {
-        let (replica, written) = course.run(&self.old, self.recording, &mut |replica, step| {
+    fn history(&self, mode: Course) -> Result<Replica, String> {
+        let (replica, written) = mode.run(&self.old, self.recording, &mut |replica, step| {
             self.step(replica, step)
         })?;
+
         // A `StateMachine` is responsible for its own snapshot compatibility.
         if !self.own.is_typed() {
             return Ok(replica);
@@ -167,11 +168,11 @@ impl Comparison<'_> {
         let parts = self.recording.parts.iter().enumerate().skip(skipped);
         for ((number, part), written) in parts.zip(&written) {
             // Even with a fixed seed, a hash table's order depends on when it was restored.
-            let is_same = match course {
+            let is_match = match mode {
                 Course::Whole => self.old.is_same_state(&part.snapshot, written),
                 Course::After(_) | Course::Restarting => has_same_bytes(&part.snapshot, written),
             };
-            if !is_same {
+            if !is_match {
                 let difference = self.difference(&part.snapshot, written).unwrap_or_else(|| {
                     let recorded = part.snapshot.state.len();
                     let current = written.state.len();
@@ -217,16 +218,17 @@ impl Comparison<'_> {
             return Ok(());
         }
 
-        let same = step
+        let matching_count = step
             .facts
             .iter()
             .zip(&current)
             .take_while(|(recorded, current)| recorded.exact == current.exact)
             .count();
-        let recorded = step.facts.get(same);
-        let current = current.get(same);
+        let recorded = step.facts.get(matching_count);
+        let current = current.get(matching_count);
 
-        // Texts are truncated, so those of large values may be equal.
+        // Texts are truncated, so two large values can look the same. Show their exact forms too in
+        // that case.
         let is_ambiguous = recorded.map(|fact| &fact.text) == current.map(|fact| &fact.text);
         let recorded = show(recorded, is_ambiguous);
         let current = show(current, is_ambiguous);
@@ -239,11 +241,12 @@ impl Comparison<'_> {
     /// Describes the first difference between two states. Both are upgraded first, because only the
     /// current types can display a state.
     fn difference(&self, recorded: &Snapshot, current: &Snapshot) -> Option<String> {
-        let value = |snapshot| {
-            self.candidate
-                .state_value(&self.upgraded(self.old.restore(snapshot).ok()?).ok()?)
+        let decode_state = |snapshot| {
+            let replica = self.old.restore(snapshot).ok()?;
+            let upgraded = self.upgraded(replica).ok()?;
+            self.candidate.state_value(&upgraded)
         };
-        let difference = value(recorded)?.difference(&value(current)?)?;
+        let difference = decode_state(recorded)?.difference(&decode_state(current)?)?;
         let [recorded, current] = difference.found;
         Some(format!(
             " at `state{}`:\n  recorded: {recorded}\n  current:  {current}",
@@ -251,7 +254,6 @@ impl Comparison<'_> {
         ))
     }
 
-    /// Upgrades `replica` if the versions differ, and returns its snapshot.
     fn upgraded(&self, mut replica: Replica) -> Result<Snapshot, String> {
         if self.recording.descriptor.version() != self.own.version() {
             let context = self.recording.upgrade_context(self.own.version());
@@ -262,24 +264,23 @@ impl Comparison<'_> {
 
     /// Checks that all replicas upgrade to the same state, and that a node can restart from it.
     fn upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
-        let last = self.recording.parts.last().expect("a recording has a part");
-        let last = &last.snapshot;
-        let first = self.upgraded(self.old.restore(last)?)?;
+        let last_part = self.recording.parts.last().expect("a recording has a part");
+        let reference = self.upgraded(self.old.restore(&last_part.snapshot)?)?;
         self.new
-            .restore(&first)
+            .restore(&reference)
             .map_err(|why| format!("the snapshot of the new state cannot be restored: {why}"))?;
 
-        let restored = (0..COPIES).map(|_| self.old.restore(last));
+        let restored = (0..COPIES).map(|_| self.old.restore(&last_part.snapshot));
         for replica in replicas.into_iter().map(Ok).chain(restored) {
             let other = self.upgraded(replica?)?;
-            if self.new.is_same_state(&first, &other) {
+            if self.new.is_same_state(&reference, &other) {
                 continue;
             }
 
             let mut error = "two nodes get different states".to_owned();
             let values = self
                 .candidate
-                .state_value(&first)
+                .state_value(&reference)
                 .zip(self.candidate.state_value(&other));
             if let Some((one, other)) = values
                 && let Some(difference) = one.difference(&other)

@@ -13,19 +13,18 @@ use super::recording::{Fact, Step, fingerprint, time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
-/// Copies that must agree before a result counts as independent of `HashMap` order. Two entries
-/// have the same order in all of them with probability 2^-31.
+/// How many copies must agree before a result counts as independent of `HashMap` order. Two entries
+/// have the same order in all copies with probability 2^-31.
 pub(super) const COPIES: usize = 32;
 
 /// No cluster allows larger replies.
 const REPLY_MAX: usize = 16 << 20;
 
-/// Recorded as the result of a call that panicked.
 const PANIC: &str = "panic";
 
 /// A service's current code, type-erased, to check against recorded versions.
 pub struct Candidate {
-    new: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    new_machine: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     version: u32,
     draw: fn(&mut SmallRng) -> Result<Bytes, String>,
     request_text: fn(&[u8]) -> String,
@@ -38,7 +37,7 @@ impl Candidate {
     /// Erases a service's type. `new` creates its initial state.
     pub fn new<K: 'static, S: Subject<K> + 'static>(new: Arc<dyn Fn() -> S + Send + Sync>) -> Self {
         Self {
-            new: Box::new(move || new().into_state_machine().into()),
+            new_machine: Box::new(move || new().into_state_machine().into()),
             version: <S::Machine as StateMachine>::VERSION,
             draw: |rng| S::draw(rng).map(S::encode),
             request_text: S::request_text,
@@ -52,12 +51,10 @@ impl Candidate {
         self.version
     }
 
-    /// Returns the versions that this code can execute.
     pub(super) fn versions(&self, name: &str) -> Result<Versions, String> {
-        (self.new)().versions(name)
+        (self.new_machine)().versions(name)
     }
 
-    /// Generates a random value of the request type.
     pub(super) fn draw(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
         (self.draw)(rng)
     }
@@ -83,17 +80,22 @@ pub(super) struct Trial<'a> {
 }
 
 impl<'a> Trial<'a> {
-    /// `own` describes the current code, which must be able to execute `active`.
-    pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, active: &'a Descriptor) -> Self {
+    /// Creates a trial. `current` describes the current code, which must be able to execute
+    /// `active`.
+    pub(super) fn new(
+        candidate: &'a Candidate,
+        current: &Descriptor,
+        active: &'a Descriptor,
+    ) -> Self {
         Self {
             candidate,
             active,
-            knows_values: matches!(active.client_hello().fit(own), Fit::Covered),
+            knows_values: matches!(active.client_hello().fit(current), Fit::Covered),
         }
     }
 
     pub(super) fn start(&self) -> Replica {
-        let mut machine = (self.candidate.new)();
+        let mut machine = (self.candidate.new_machine)();
         machine.follow(self.active);
         Replica::new(machine)
     }
@@ -108,9 +110,9 @@ impl<'a> Trial<'a> {
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
         // A step's token mustn't depend on where the replay started.
         replica.reset_tokens();
-        let mut before = replica.effects().timers.clone();
+        let mut timers_before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {
-            before.cancel(id);
+            timers_before.cancel(id);
         }
 
         let context = step.context(self.active.version());
@@ -135,14 +137,14 @@ impl<'a> Trial<'a> {
             });
         }
 
-        let after = &replica.effects().timers;
-        let cancelled = before
+        let timers_after = &replica.effects().timers;
+        let cancelled = timers_before
             .iter()
-            .filter(|(_, id)| after.get(*id).is_none())
+            .filter(|(_, id)| timers_after.get(*id).is_none())
             .map(|(_, id)| format!("cancel {id}"));
-        let set = after
+        let set = timers_after
             .iter()
-            .filter(|(at, id)| before.get(*id) != Some(*at))
+            .filter(|(at, id)| timers_before.get(*id) != Some(*at))
             .map(|(at, id)| format!("set {id} {}", time(at)));
         facts.extend(cancelled.chain(set).map(|exact| Fact {
             exact,
@@ -153,13 +155,13 @@ impl<'a> Trial<'a> {
 
     fn reply_fact(&self, reply: &Reply) -> Fact {
         let bytes = reply.as_bytes();
-        let sentence = || shorten(&format!("{:?}", String::from_utf8_lossy(bytes)));
+        let quoted_text = || shorten(&format!("{:?}", String::from_utf8_lossy(bytes)));
         let (exact, text) = if reply.refused() {
             // A refusal's text usually comes from this library, so it isn't the service's
             // behaviour.
-            ("refused".to_owned(), sentence())
+            ("refused".to_owned(), quoted_text())
         } else if reply.failed() {
-            (format!("error {}", fingerprint(bytes)), sentence())
+            (format!("error {}", fingerprint(bytes)), quoted_text())
         } else {
             (
                 format!("reply {}", fingerprint(bytes)),
@@ -169,9 +171,9 @@ impl<'a> Trial<'a> {
         Fact { exact, text }
     }
 
-    fn show(&self, text: fn(&[u8]) -> String, value: &[u8]) -> String {
+    fn show(&self, to_text: fn(&[u8]) -> String, value: &[u8]) -> String {
         if self.knows_values {
-            text(value)
+            to_text(value)
         } else {
             shorten(&to_hex(value))
         }
@@ -182,16 +184,16 @@ impl<'a> Trial<'a> {
     /// A `HashMap` serializes in arbitrary order, so snapshots with the same bytes in a different
     /// order also match, but only if a round trip shows the serialization to be unstable.
     pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
-        let loses_order = |snapshot: &Snapshot| {
+        let has_unstable_order = |snapshot: &Snapshot| {
             let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
             (0..COPIES).any(|_| copy().is_ok_and(|copy| copy.state != snapshot.state))
         };
         one.state == other.state
-            || (has_same_bytes(one, other) && (loses_order(one) || loses_order(other)))
+            || (has_same_bytes(one, other)
+                && (has_unstable_order(one) || has_unstable_order(other)))
     }
 }
 
-/// Whether two states contain the same bytes, in any order.
 pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     let sorted = |snapshot: &Snapshot| {
         let mut bytes = snapshot.state.clone();
@@ -206,7 +208,6 @@ pub(super) fn write(replica: &Replica) -> Result<Snapshot, String> {
         .map_err(|why| format!("the service cannot write a snapshot: {why}"))
 }
 
-/// Returns the panic message among `facts`, if any.
 pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
     facts
         .iter()
@@ -214,7 +215,6 @@ pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
         .map(|fact| fact.text.as_str())
 }
 
-/// Calls the service, converting a panic into an error.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
         let message = panic

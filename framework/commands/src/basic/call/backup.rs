@@ -27,7 +27,6 @@ pub(super) struct BackupArgs {
     trust: TrustArgs,
 }
 
-/// A backup whose signature has been verified.
 pub(super) struct Source {
     backup: Backup,
     config: ClusterConfig,
@@ -60,11 +59,11 @@ impl Source {
         Ok(Some(Self { backup, config }))
     }
 
-    /// Returns the service name from the backup's label, if it has one.
     pub(super) fn service(&self) -> Option<&str> {
         Some(&self.backup.label.as_ref()?.service)
     }
 
+    /// Loads the backup into `app` and returns its reply to `request`, which must be a read.
     pub(super) fn read(&self, app: &AnyApp, request: Bytes) -> Result<Bytes, Failure> {
         // Services report problems with their resources only through the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
@@ -84,18 +83,21 @@ impl Source {
     }
 }
 
+/// Returns the latest backup at `path`. Fails if `path` holds none, or holds backups from several
+/// clusters or timelines.
 fn latest(path: &Path) -> Result<Backup, Failure> {
     // A storage error's full message includes advice that only applies to nodes.
-    let unreadable = |error: StorageError| {
+    let read_failure = |error: StorageError| {
         Failure::new(format!(
             "cannot read {}: {}",
             path.display(),
             error.detail()
         ))
     };
-    let all = Backup::list(&files(), path).map_err(unreadable)?;
+    let backups = Backup::list(&files(), path).map_err(read_failure)?;
 
-    match choose(&all, false) {
+    let pick_latest_of_several = false;
+    match choose(&backups, pick_latest_of_several) {
         Ok(backup) => Ok(backup.clone()),
         Err(candidates) if candidates.is_empty() => Err(Failure::new(format!(
             "{} contains no backup",

@@ -41,11 +41,11 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let source = Source::find(&args.backup, &args.client)?;
-    let backed_up = source
+    let backup_app = source
         .as_ref()
         .and_then(Source::service)
         .and_then(|name| catalog().apps_named(Some(name)).next());
-    let app = match backed_up {
+    let app = match backup_app {
         Some(app) => app,
         None => args.service.app()?,
     };
@@ -68,6 +68,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
             .connect_as(app)?
             .call_as((codec.class)(&request), &request)?,
     };
+
     let reply = (codec.show_reply)(&reply).map_err(|why| {
         Failure::new(format!(
             "this binary cannot decode the reply from {}: {why}",
@@ -76,6 +77,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         .means("The request was executed.")
         .todo("Use a binary built with the service version shown by `hovercraft status`.")
     })?;
+
     say_value(&reply);
     Ok(ExitCode::SUCCESS)
 }

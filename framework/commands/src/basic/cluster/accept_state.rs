@@ -39,41 +39,46 @@ pub(super) struct Args {
     options: Options,
 }
 
+/// Makes the chosen node the leader, then tells every member to accept its state until no reachable
+/// member reports a difference.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node = args.node;
     let mut contact = Contact::new(&args.options)?;
     let clock = Clock::new();
     let deadline = Instant::ZERO + contact.timeout;
     let membership = contact.operator.members(contact.timeout)?.membership;
-    let Some((_, chosen)) = membership.of_node(node) else {
+
+    let Some((_, chosen_member)) = membership.of_node(node) else {
         return Err(Failure::new(format!("{node} is not a member"))
             .todo("`hovercraft status` lists the nodes."));
     };
-    let chosen = contact
+
+    let chosen_status = contact
         .operator
-        .status(chosen.addresses.requests, contact.timeout)?;
-    if chosen.diverged_at.is_some() {
-        let what = format!("{node} differs from a majority, which this command does not overrule");
+        .status(chosen_member.addresses.requests, contact.timeout)?;
+    if chosen_status.diverged_at.is_some() {
+        let message =
+            format!("{node} differs from a majority, which this command does not overrule");
         let todo = format!(
             "If {node} has the correct state, stop all other nodes and run `hovercraft cluster \
              recover {}`.",
             node.0
         );
-        return Err(Failure::new(what).todo(todo));
+        return Err(Failure::new(message).todo(todo));
     }
 
-    let is_held = |at| {
+    let is_repair_held = |address| {
         contact
             .operator
-            .status(at, MEMBER_TIMEOUT)
+            .status(address, MEMBER_TIMEOUT)
             .is_ok_and(|status| status.is_repair_held)
     };
-    let needs_decision = chosen.disputed_at.is_some()
+    let needs_decision = chosen_status.disputed_at.is_some()
         || membership
             .members
             .values()
             .map(|member| member.addresses.requests)
-            .any(is_held);
+            .any(is_repair_held);
     if !needs_decision {
         return Err(Failure::new(
             "no replica is waiting for a decision about its state, so nothing was changed",

@@ -33,6 +33,8 @@ pub(super) struct Args {
     options: Options,
 }
 
+/// Tells every member to accept its clock, and repeats until the cluster's time follows a majority
+/// of the clocks.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let clock = Clock::new();
@@ -82,24 +84,25 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether no node distrusts its clock any more, and a majority of voters find the cluster's time
-/// close to their own.
+/// Returns whether no node distrusts its clock, and the cluster's time is close to the clocks of a
+/// majority of the voters.
 fn is_accepted(reports: &[StatusReport]) -> bool {
-    let is_near = |report: &&StatusReport| {
+    let is_clock_close = |report: &&StatusReport| {
         report.unready().is_none()
             && report
                 .agreed_ahead_s
                 .is_none_or(|ahead| ahead.unsigned_abs() <= CLOCK_JUMP_MAX.as_secs())
     };
-    let Some(latest) = reports.iter().max_by_key(|report| report.epoch) else {
+    let Some(newest_report) = reports.iter().max_by_key(|report| report.epoch) else {
         return false;
     };
-    let voters = &latest.voters;
+    let voters = &newest_report.voters;
 
     // An unreplicated node has no voters.
-    let near = reports
+    let close_voters = reports
         .iter()
-        .filter(is_near)
-        .filter(|report| voters.is_empty() || voters.contains(&report.node));
-    near.count() > voters.len() / 2 && !reports.iter().any(StatusReport::refuses_clock)
+        .filter(is_clock_close)
+        .filter(|report| voters.is_empty() || voters.contains(&report.node))
+        .count();
+    close_voters > voters.len() / 2 && !reports.iter().any(StatusReport::refuses_clock)
 }

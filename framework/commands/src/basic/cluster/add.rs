@@ -47,7 +47,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let address = |text: &Option<String>| {
+    // Resolving host names can block, so it counts against the timeout.
+    let resolve = |text: &Option<String>| {
         text.as_deref()
             .map(look_up)
             .transpose()
@@ -55,9 +56,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
     let prepare = || {
         Ok((
-            address(&args.requests)?,
-            address(&args.peers)?,
-            address(&args.group_requests)?,
+            resolve(&args.requests)?,
+            resolve(&args.peers)?,
+            resolve(&args.group_requests)?,
             Contact::new(&args.options)?,
         ))
     };
@@ -92,6 +93,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let report = contact
         .operator
         .add(node, addresses, learner, contact.timeout)?;
+    // Adding an existing member succeeds without changing its role, so check the role.
     let role = report
         .membership
         .of_node(node)

@@ -45,7 +45,6 @@ pub(super) struct ArchiveArgs {
 }
 
 impl ArchiveArgs {
-    /// Lists the archive, warning about unreadable bases.
     pub(super) fn list(&self) -> Result<Archive, Failure> {
         let directory = self.directory.display();
         if !self.directory.is_dir() {
@@ -104,7 +103,6 @@ impl ArchiveArgs {
     }
 }
 
-/// Replays the entries of an archive.
 pub(super) struct Reader {
     config: ClusterConfig,
     pub(super) trust: Trust,
@@ -113,7 +111,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Verifies `base`, loads it into its service, and calls `work` with both.
+    /// Verifies the backup `base`, loads it into its service, and calls `work` with the service and
+    /// a replay that starts from that state.
     pub(super) fn with_base<T: Send>(
         &self,
         base: &Backup,
@@ -123,8 +122,8 @@ impl Reader {
             .trust
             .config_for(&base.path, &self.config)
             .map_err(Failure::new)?;
-        let failed = |error| backups::load_failure(base, &self.stop, &error);
-        let opened = backups::open(base, &self.stop).map_err(failed)?;
+        let load_failure = |error| backups::load_failure(base, &self.stop, &error);
+        let opened = backups::open(base, &self.stop).map_err(load_failure)?;
 
         let Some(service) = service_of_snapshot(&opened.meta) else {
             return Err(Failure::new(ArchiveError::Format(base.path.clone())));
@@ -134,11 +133,10 @@ impl Reader {
             .ok_or_else(|| Failure::usage("this binary has no service"))?;
         app.offline(&config)
             .replay(&base.path, opened, |replay| work(app, replay))
-            .map_err(failed)?
+            .map_err(load_failure)?
     }
 }
 
-/// A point in an archive, as given on the command line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Point {
     Entry(LogIndex),
@@ -200,7 +198,6 @@ pub(super) fn entry_at(index: LogIndex, time: Option<UnixTime>) -> String {
     }
 }
 
-/// Tabulates the recoverable ranges.
 pub(super) fn range_table(histories: &[History]) -> Table {
     let time =
         |time: Option<UnixTime>| time.map_or_else(|| "-".to_owned(), |time| time.to_string());
@@ -221,7 +218,6 @@ pub(super) fn range_table(histories: &[History]) -> Table {
     table
 }
 
-/// Creates a backup directory if needed, and locks it until the guard is dropped.
 pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     FileSnapshotStore::lock_backups(&files(), directory).map_err(|error| match error {
         StorageError::InUse(path) => {
@@ -232,14 +228,14 @@ pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     })
 }
 
-/// Deletes the files that aren't needed to recover to a point within the last `keep`. `cluster` is
-/// the one being backed up, if known.
+/// Deletes the files that aren't needed to recover to a point within the last `retention`.
+/// `cluster` is the one being backed up, if known.
 pub(super) fn prune(
     directory: &Path,
-    keep: Duration,
+    retention: Duration,
     cluster: Option<ClusterId>,
 ) -> Result<(), StorageError> {
-    let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(keep);
+    let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(retention);
     Archive::list(&files(), directory)?.prune(cutoff, cluster)
 }
 

@@ -74,6 +74,7 @@ fn parse_period(text: &str) -> Result<Duration, &'static str> {
     period.ok_or("expected a duration such as 14d or 12h")
 }
 
+/// Copies one node's snapshot into the directory, labels and signs it, and deletes expired backups.
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.follow {
         crate::logging::start();
@@ -87,15 +88,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut snapshot_store =
         FileSnapshotStore::open_backups(&files(), &args.directory, args.resume)
             .map_err(Failure::new)?;
-    let earlier = snapshot_store.list();
+    let earlier_snapshots = snapshot_store.list();
     let mut bar = None;
-    let progress = |copied, all| {
-        bar.get_or_insert_with(|| ProgressBar::new("copying", all))
+    let on_progress = |copied, total| {
+        bar.get_or_insert_with(|| ProgressBar::new("copying", total))
             .set(copied)
     };
-    let result = contact
-        .operator
-        .backup(args.from, &mut snapshot_store, contact.timeout, progress);
+    let result =
+        contact
+            .operator
+            .backup(args.from, &mut snapshot_store, contact.timeout, on_progress);
     drop(bar);
 
     let Copied {
@@ -106,6 +108,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
     })?;
+
     if let Some(reason) = status.unready()
         && args.from.is_some()
     {
@@ -114,7 +117,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ));
     }
 
-    let is_new = earlier.iter().all(|other| other.id != info.id);
+    let is_new = earlier_snapshots.iter().all(|other| other.id != info.id);
     let path = snapshot_store.path_of(&info);
     let mut backup = Backup::open(&files(), &path).map_err(Failure::new)?;
     if is_new {
@@ -140,10 +143,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 
     if let Some(keep) = args.keep {
-        let failed = |error: StorageError| {
+        let prune_failure = |error: StorageError| {
             Failure::new(format!("cannot delete old backups: {}", error.detail()))
         };
-        archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(failed)?;
+        archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(prune_failure)?;
     }
     warn_about_other_backups(&args.directory);
 
@@ -170,7 +173,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 fn warn_about_other_backups(directory: &Path) {
     match Backup::list(&files(), directory) {
-        Ok(all) if latest(&all).len() > 1 => tell(
+        Ok(backups) if latest(&backups).len() > 1 => tell(
             "note: the directory also contains backups from another cluster or timeline, so \
              `cluster restore` will ask you to choose",
         ),

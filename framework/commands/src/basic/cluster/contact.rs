@@ -32,7 +32,6 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Prints `json` with `--json`, and `text` otherwise.
     pub(super) fn print(&self, json: serde_json::Value, text: impl Display) {
         if self.json { say(json) } else { say(text) }
     }
@@ -72,14 +71,12 @@ impl Drop for Contact {
     }
 }
 
-/// The error for a command that timed out waiting for a leader.
 pub(super) fn no_leader() -> Failure {
     Failure::new("the nodes that answer have no leader").todo(
         "Run `hovercraft doctor`, check the logs of the nodes that do not answer, and try again.",
     )
 }
 
-/// Parses a node id, written as `3` or `n3`.
 pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
     match digits.parse() {

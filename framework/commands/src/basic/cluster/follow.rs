@@ -1,5 +1,7 @@
-//! `hovercraft cluster backup --follow`: drives an [`Archiver`], taking base backups on a
-//! background thread.
+//! `hovercraft cluster backup --follow`: archives log entries continuously with an [`Archiver`].
+//!
+//! Base backups and checks of the archive are slow, so they run on a background thread, one at a
+//! time.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -28,7 +30,8 @@ use crate::signals::StopSignals;
 /// How often to check that no file after the newest base has been deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Archives into `directory` until a signal stops the process. The caller must hold its lock.
+/// Archives into `directory` until a signal stops the process. The caller must hold the directory's
+/// lock.
 pub(super) fn run(
     contact: &mut Contact,
     directory: &Path,
@@ -39,9 +42,9 @@ pub(super) fn run(
     let metrics = metrics.map(|address| ArchiverMetrics::start(address, &contact.config));
     let metrics = metrics.transpose().map_err(Failure::new)?;
 
-    let keys = contact.config.key_source();
-    let loaded = keys.load().map_err(Failure::new)?;
-    if loaded.is_some_and(|keys| !keys.can_sign_backups()) {
+    let key_source = contact.config.key_source();
+    let keys = key_source.load().map_err(Failure::new)?;
+    if keys.is_some_and(|keys| !keys.can_sign_backups()) {
         tracing::warn!(
             "only the cluster's key file can sign an archive, so `cluster replay` will need \
              --trust"
@@ -59,25 +62,26 @@ pub(super) fn run(
     bases.prune(None);
 
     let mut config = ArchiverConfig::default();
-    // Entries are only deleted along with their base.
+    // Entries are only deleted along with their base, so `--keep` needs a new base at least that
+    // often.
     config.base_interval = config.base_interval.min(keep.unwrap_or(Duration::MAX));
     let operator = &mut contact.operator;
     let mut archiver = Archiver::new(
         operator.now(),
         &files(),
         directory,
-        Box::new(CurrentKeys(keys)),
+        Box::new(CurrentKeys(key_source)),
         config,
     );
 
-    let mut running: Option<JoinHandle<JobResult>> = None;
-    let mut checked_at = None;
+    let mut running_job: Option<JoinHandle<JobResult>> = None;
+    let mut last_check_at = None;
     while !stop.load(Ordering::Relaxed) {
         operator.step_archiver(&mut archiver).map_err(explain)?;
 
         let now = operator.now();
-        let finished = running.take_if(|thread| thread.is_finished());
-        match finished.map(JoinHandle::join) {
+        let finished_job = running_job.take_if(|thread| thread.is_finished());
+        match finished_job.map(JoinHandle::join) {
             Some(Ok(JobResult::Base(base))) => archiver.finish_base(now, base.as_ref()),
             Some(Ok(JobResult::Check(Err(error)))) => {
                 tracing::error!(
@@ -90,20 +94,19 @@ pub(super) fn run(
             Some(Err(panic)) => std::panic::resume_unwind(panic),
         }
 
-        let is_check_due = checked_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
-        if running.is_none() && archiver.start_base(now) {
-            running = Some(bases.spawn(Bases::take_and_prune)?);
-        } else if let Some(cluster) = archiver.recoverable()
-            && running.is_none()
-            && is_check_due
-        {
-            let depth = match checked_at {
-                None => Depth::Contents,
-                Some(_) => Depth::Names,
-            };
-            checked_at = Some(now);
-            running =
-                Some(bases.spawn(move |bases| JobResult::Check(bases.check(cluster, depth)))?);
+        if running_job.is_none() {
+            let is_check_due = last_check_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
+            if archiver.start_base(now) {
+                running_job = Some(bases.spawn(Bases::take_and_prune)?);
+            } else if is_check_due && let Some(cluster) = archiver.recoverable() {
+                let depth = match last_check_at {
+                    None => Depth::Contents,
+                    Some(_) => Depth::Names,
+                };
+                last_check_at = Some(now);
+                let check = move |bases: &Bases| JobResult::Check(bases.check(cluster, depth));
+                running_job = Some(bases.spawn(check)?);
+            }
         }
 
         if let Some(metrics) = &metrics {
@@ -131,10 +134,10 @@ enum JobResult {
 /// How thoroughly to check the files after the newest base.
 #[derive(Clone, Copy)]
 enum Depth {
-    /// Only that none is missing.
+    /// Check only that no file is missing.
     Names,
-    /// Checksums and signatures too. This is expensive, so it only runs after each start, which
-    /// also covers each step of a key rotation.
+    /// Also verify checksums and signatures. This is expensive, so it runs only once per start. A
+    /// key rotation restarts the archiver, so each of its steps is checked too.
     Contents,
 }
 
@@ -159,6 +162,7 @@ impl Bases {
         spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
     }
 
+    /// Checks that the newest entries of `cluster` can still be recovered from the archive.
     fn check(&self, cluster: ClusterId, depth: Depth) -> Result<(), ArchiveError> {
         let archive = Archive::list(&files(), &self.directory)?;
         let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
@@ -186,6 +190,7 @@ impl Bases {
         }
     }
 
+    /// Copies a snapshot from the leader and adds it to the archive as a signed base.
     fn take(&self) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
         let mut staging = Staging::open(&files(), &self.directory)

@@ -120,8 +120,8 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the selected entries that can be replayed, and returns an error for the first gap, if
-/// any.
+/// Prints the selected entries that can be replayed. A gap in the archive doesn't stop the output,
+/// so the failure for the first gap is returned as `Ok(Some(_))`.
 fn print_history(
     history: &History,
     filter: &Filter,
@@ -160,13 +160,14 @@ fn print_history(
             .get(position + 1)
             .map_or(history.last(), |next| next.first);
         if !filter.among(range.last + 1..=gap_end).is_empty() {
-            let means = format!("The last reachable entry before them is {}.", range.last);
-            first_gap.get_or_insert(Failure::new(history.gap_after(range.last)).means(means));
+            let note = format!("The last reachable entry before them is {}.", range.last);
+            first_gap.get_or_insert(Failure::new(history.gap_after(range.last)).means(note));
         }
     }
     Ok(first_gap)
 }
 
+/// Replays `entries` on top of the nearest base backup, and prints those that `filter` accepts.
 fn print_entries(
     history: &History,
     entries: RangeInclusive<LogIndex>,
@@ -203,7 +204,6 @@ fn print_entries(
     })
 }
 
-/// Selects the entries to print.
 struct Filter {
     entries: RangeInclusive<LogIndex>,
     times: RangeInclusive<UnixTime>,
@@ -213,28 +213,30 @@ struct Filter {
 }
 
 impl Filter {
+    /// Converts the command's options into ranges of entries and times within `history`.
     fn new(args: &Args, history: &History, reader: &Reader) -> Result<Self, ArchiveError> {
         const LATEST: UnixTime = UnixTime::from_nanos(u64::MAX);
 
         let since = args.since.map(|point| point.target_in(history));
         let until = args.until.map(|point| point.target_in(history));
-        let index = |target| match target {
-            Some(Target::Entry(index)) => Some(index),
+        let index_of = |target| match target {
+            Some(Target::Entry(index_of)) => Some(index_of),
             _ => None,
         };
-        let time = |target| match target {
-            Some(Target::Time(time)) => Some(time),
+        let time_of = |target| match target {
+            Some(Target::Time(time_of)) => Some(time_of),
             _ => None,
         };
 
         let mut filter = Self {
-            entries: index(since).unwrap_or(0)..=index(until).unwrap_or(LogIndex::MAX),
-            times: time(since).unwrap_or(UnixTime::EPOCH)..=time(until).unwrap_or(LATEST),
+            entries: index_of(since).unwrap_or(0)..=index_of(until).unwrap_or(LogIndex::MAX),
+            times: time_of(since).unwrap_or(UnixTime::EPOCH)..=time_of(until).unwrap_or(LATEST),
             client_key: args.client_key,
             has_start: since.is_some(),
             has_end: args.until.is_some_and(|point| point != Point::End),
         };
-        if time(since).is_some() || time(until).is_some() {
+        if time_of(since).is_some() || time_of(until).is_some() {
+            // Narrow the entries to the time range, to avoid replaying more than necessary.
             filter.entries = filter.among(history.entries_during(&filter.times, &reader.trust)?);
         }
         Ok(filter)
@@ -250,7 +252,6 @@ impl Filter {
         self.has_end && *self.entries.end() >= last
     }
 
-    /// Intersects `entries` with the selected range.
     fn among(&self, entries: RangeInclusive<LogIndex>) -> RangeInclusive<LogIndex> {
         *entries.start().max(self.entries.start())..=*entries.end().min(self.entries.end())
     }
@@ -258,11 +259,11 @@ impl Filter {
     fn accepts(&self, executed: &Executed<'_>) -> bool {
         let operation = executed.operation;
         let time = executed.time.unwrap_or(UnixTime::EPOCH);
-        let is_by = |key| operation.entry.is_request() && operation.entry.request.key == key;
+        let is_sent_with = |key| operation.entry.is_request() && operation.entry.request.key == key;
 
         self.entries.contains(&operation.index)
             && self.times.contains(&time)
-            && self.client_key.is_none_or(is_by)
+            && self.client_key.is_none_or(is_sent_with)
     }
 }
 
@@ -270,15 +271,14 @@ impl Filter {
 struct Line<'a>(&'a mut Vec<u8>);
 
 impl<'a> Line<'a> {
-    fn start(to: &'a mut Vec<u8>, cluster: ClusterId, executed: &Executed<'_>) -> Self {
-        _ = write!(to, r#"{{"cluster":"{cluster}""#);
-        let mut line = Self(to);
+    fn start(buffer: &'a mut Vec<u8>, cluster: ClusterId, executed: &Executed<'_>) -> Self {
+        _ = write!(buffer, r#"{{"cluster":"{cluster}""#);
+        let mut line = Self(buffer);
         line.field("entry", executed.operation.index);
         line.field("time", json!(executed.time));
         line
     }
 
-    /// Appends a field whose value is already JSON.
     fn field(&mut self, name: &str, json: impl Display) {
         _ = write!(self.0, r#","{name}":{json}"#);
     }
@@ -294,7 +294,7 @@ impl<'a> Line<'a> {
 
 struct Printer<'a> {
     app: &'a AnyApp,
-    /// Follows the active version as entries are replayed.
+    /// Replaced whenever the replay reaches a settings entry, which may change the active version.
     auditor: Auditor,
     cluster: ClusterId,
     filter: &'a Filter,
@@ -332,7 +332,6 @@ impl Printer<'_> {
         line.end();
     }
 
-    /// Prints a settings or membership change. `name` is both the effect and the field name.
     fn print_change(&mut self, executed: &Executed<'_>, name: &str, value: &Value) {
         let mut line = Line::start(&mut self.lines, self.cluster, executed);
         line.text("effect", name);
@@ -398,7 +397,7 @@ fn name_of(effect: Effect, reply: &Reply) -> &'static str {
 }
 
 fn settings_json(settings: &Settings) -> Value {
-    let mut all = json!({
+    let mut object = json!({
         "version": settings.service_version(),
         "upgrade_held": settings.is_upgrade_held,
         "quota": settings.quota.bytes(),
@@ -409,10 +408,10 @@ fn settings_json(settings: &Settings) -> Value {
     for (name, value) in settings.values() {
         // The seed would let a reader predict the service's random numbers.
         if name != "seed" {
-            all[name] = value.into();
+            object[name] = value.into();
         }
     }
-    all
+    object
 }
 
 fn members_json(membership: &Membership) -> Value {

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::node::QuotaStatus;
 
 use super::contact::{Contact, Options, no_leader};
@@ -54,35 +55,39 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .leader
                 .and_then(|node| report.membership.of_node(node))
                 .ok_or_else(no_leader)?;
-            operator
-                .status(leader.addresses.requests, timeout / 2)?
-                .quota
-                .unwrap_or_default()
+            let status = operator.status(leader.addresses.requests, timeout / 2)?;
+            status.quota.unwrap_or_default()
         }
     };
     args.options
         .print(quota_to_json(quota), describe_quota(quota));
 
-    // The quota is already set, so don't fail the command if this check can't run.
-    if args.quota.is_some()
-        && let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe())
-        && let Some(finding) = interval
-            .nodes
-            .iter()
-            .filter(|node| has_applied(node, quota))
-            .find_map(quota_too_large)
-    {
-        tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
+    if args.quota.is_some() {
+        warn_if_too_large(config, quota);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
-    node.now.quota.is_some_and(|own| own.bytes == quota.bytes)
+/// Warns if a node that has applied `quota` can't hold that much. The quota is already set, so a
+/// failure to check is ignored.
+fn warn_if_too_large(config: &ClusterConfig, quota: QuotaStatus) {
+    let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe()) else {
+        return;
+    };
+
+    let has_applied_quota = |node: &&Activity| {
+        node.now
+            .quota
+            .is_some_and(|applied| applied.bytes == quota.bytes)
+    };
+    let mut updated_nodes = interval.nodes.iter().filter(has_applied_quota);
+    if let Some(finding) = updated_nodes.find_map(quota_too_large) {
+        tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
+    }
 }
 
-/// Requires a unit, because reading a number meant as GiB as bytes would make the cluster
-/// read-only.
+/// Parses a size or `default`. The unit is required, because a number meant as GiB but read as
+/// bytes would make the cluster read-only.
 fn parse(text: &str) -> Result<NewQuota, &'static str> {
     if text == "default" {
         return Ok(NewQuota::Default);

@@ -62,7 +62,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ))
         .todo("Check `hovercraft status`: a majority may still be running."));
     };
-    if status.leader == 0 {
+    let has_no_leader = status.leader == 0;
+    if has_no_leader {
         warn_of_loss(&mut contact, node, &status);
     }
 
@@ -92,19 +93,19 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Warns about what `node` loses by continuing alone, and lists running nodes that are ahead of it.
 fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
-    let others = contact
+    let other_nodes = contact
         .config
         .nodes
         .iter()
         .filter(|entry| entry.id != node.0);
-    let addresses: Vec<_> = others.map(|entry| entry.requests).collect();
+    let addresses: Vec<_> = other_nodes.map(|entry| entry.requests).collect();
 
     // Failing to produce a warning mustn't keep the cluster down.
-    let others = contact
+    let other_statuses = contact
         .operator
         .statuses(&addresses, OTHERS_TIMEOUT)
         .unwrap_or_default();
-    for warning in loss_warnings(node, status, &others) {
+    for warning in loss_warnings(node, status, &other_statuses) {
         tell(warning);
     }
 }
@@ -129,8 +130,8 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
     warnings
 }
 
-/// Replaces the usual advice, because starting the missing nodes after an unconfirmed recovery is
-/// dangerous.
+/// Converts a recovery error into a message. An unconfirmed recovery gets its own advice, because
+/// the usual advice to start the missing nodes is dangerous here.
 fn explain(error: OperatorError) -> Failure {
     match error {
         OperatorError::Undecided(_) => {

@@ -57,7 +57,7 @@ struct Written {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let archive = args.archive.list()?;
     let history = match args.archive.select(&archive)? {
-        [only] => only,
+        [history] => history,
         // Don't default to the newest, which may be the worthless result of an accidental
         // `cluster init`.
         several => {
@@ -86,19 +86,21 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .todo("Choose a new directory."),
         );
     }
-    let is_new = !args.out.exists();
+    let is_new_directory = !args.out.exists();
     let _lock = archive::lock(&args.out)?;
 
-    let written = reader.with_base(base, |_, replay| {
+    let result = reader.with_base(base, |_, replay| {
         write(replay, history, target, &reader, &args.out)
     });
-    let written = written.inspect_err(|_| {
+    if result.is_err() {
         _ = Staging::discard(&files(), &args.out);
-        if is_new {
+        if is_new_directory {
             _ = fs::remove_dir(&args.out);
         }
-    })?;
+    }
+    let written = result?;
 
+    // A restore would reinstate the keys that were revoked after the target, so list them.
     let mut revoked_later = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
         tell(format_args!(
             "warning: cannot determine which keys were revoked later: {error}"
@@ -110,6 +112,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Replays `history` up to `target`, and saves the resulting state as a backup in `out`.
 fn write(
     mut replay: Replay,
     history: &History,
@@ -117,6 +120,7 @@ fn write(
     reader: &Reader,
     out: &Path,
 ) -> Result<Written, Failure> {
+    // These bounds only scale the progress bar, so the segments needn't be verified.
     let first = replay.index();
     let last = match target {
         Target::Entry(index) => index,
@@ -151,6 +155,7 @@ fn write(
     })
 }
 
+/// Explains that the archive can't reach the requested point, and lists the ranges that it can.
 fn not_covered(error: &ArchiveError, history: &History) -> Failure {
     let ranges = range_table(std::slice::from_ref(history));
     let failure = Failure::new(error).todo(format!(

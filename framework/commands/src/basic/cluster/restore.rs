@@ -84,15 +84,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         )));
     }
 
-    let source = match &args.key {
+    let key_source = match &args.key {
         Some(path) => KeySource::File(path.clone()),
         None => config.key_source(),
     };
     if !args.trust {
-        verify(&source, &args.backup)?;
+        verify(&key_source, &args.backup)?;
     }
-    let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
-    let backup = choose(&all, args.latest)?;
+
+    let all_backups = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
+    let backup = choose(&all_backups, args.latest)?;
     mention_later_entries(&args.backup, backup);
 
     let nodes: Vec<NodeId> = match args.id {
@@ -104,23 +105,24 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .map(|entry| entry.node())
             .collect(),
     };
-    let Some(first) = nodes.first() else {
+    let Some(first_node) = nodes.first() else {
         return Err(Failure::usage("all nodes have `join = true`"));
     };
+    // Check every node before writing to any of them.
     let error_for = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
     for node in &nodes {
         node::check_restore(&config, *node).map_err(error_for(*node))?;
     }
 
-    let open = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
+    let open_backup = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         let name = args.app.as_deref().or(service);
-        service = Some(load(name, &config, *first, open()?)?);
+        service = Some(load(name, &config, *first_node, open_backup()?)?);
     }
 
     for node in &nodes {
-        node::restore(&config, *node, &mut open()?).map_err(error_for(*node))?;
+        node::restore(&config, *node, &mut open_backup()?).map_err(error_for(*node))?;
     }
 
     let index = backup.info.index;
@@ -145,8 +147,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 /// Chooses the latest backup. Fails if there are several timelines, unless `any_timeline` is set.
-pub(super) fn choose(all: &[Backup], any_timeline: bool) -> Result<&Backup, Failure> {
-    match backups::choose(all, any_timeline) {
+pub(super) fn choose(all_backups: &[Backup], any_timeline: bool) -> Result<&Backup, Failure> {
+    match backups::choose(all_backups, any_timeline) {
         Ok(backup) => Ok(backup),
         Err(candidates) if candidates.is_empty() => Err(Failure::new(RestoreNodeError::Empty)),
         Err(candidates) => {

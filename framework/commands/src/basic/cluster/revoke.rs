@@ -34,14 +34,14 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let cluster_keys = contact.config.key_source().load().map_err(Failure::new)?;
-    let mut keys = Vec::new();
+    let mut key_ids = Vec::new();
     if let Some(cluster_keys) = &cluster_keys
         && let Some(name) = &args.name
     {
-        keys.extend(cluster_keys.key_ids_of(name));
+        key_ids.extend(cluster_keys.key_ids_of(name));
     }
-    keys.extend(args.number);
-    if keys.is_empty() {
+    key_ids.extend(args.number);
+    if key_ids.is_empty() {
         return Err(Failure::usage(
             "looking up a client's key by name requires the cluster's key file",
         )
@@ -50,7 +50,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let undo = args.undo;
     let mut revoked = Vec::new();
-    for key in keys {
+    for key in key_ids {
         let command = if undo {
             AdminCommand::Reinstate(key)
         } else {
@@ -60,6 +60,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .operator
             .settle(&command, contact.timeout, |status| {
                 revoked.clone_from(&status.revoked);
+                // Done once the key is in the list, or with `--undo`, no longer in it.
                 revoked.contains(&key) != undo
             })?;
         if !args.options.json {

@@ -53,11 +53,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 fn parse(text: &str) -> Result<(String, u64), String> {
-    let parts = text
+    let (name, value) = text
         .split_once('=')
-        .and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)));
-    let (name, value) =
-        parts.ok_or("expected a setting and a number, such as limits.sessions_max=100000")?;
+        .and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)))
+        .ok_or("expected a setting and a number, such as limits.sessions_max=100000")?;
     Ok((name.to_owned(), value))
 }
 

@@ -48,6 +48,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let names: Vec<String> = started.iter().map(|node| format!("n{node}")).collect();
         say(format_args!("snapshot started on {}", names.join(", ")));
     }
+
     Ok(if started.len() == results.len() {
         ExitCode::SUCCESS
     } else {

@@ -29,7 +29,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let (before, after) = contact
+    let (old_leader, report) = contact
         .operator
         .transfer(args.to, contact.timeout)
         .map_err(|error| match error {
@@ -43,9 +43,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             }
         })?;
 
-    let leader = after.leader.map(|leader| leader.0);
+    let leader = report.leader.map(|leader| leader.0);
     args.options.print(
-        json!({ "before": before.0, "leader": leader }),
+        json!({ "before": old_leader.0, "leader": leader }),
         format_args!("n{} is the leader", leader.unwrap_or(0)),
     );
     Ok(ExitCode::SUCCESS)

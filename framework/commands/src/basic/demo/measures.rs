@@ -20,18 +20,17 @@ pub(crate) struct Measures {
     /// Time from the last reply before the kill to the first reply to an operation submitted after
     /// the leader was gone, if there was one.
     pub(crate) failover: Option<Duration>,
-    /// Completed operations per [`STEP_MS`] interval.
     pub(crate) replies_by_step: Vec<u32>,
 }
 
 /// Measures the operations submitted between `start` and `end`. The leader was signalled at
-/// `killed` and had exited by `dead`.
+/// `killed_at` and had exited by `dead_at`.
 pub(crate) fn measure(
     history: &ClientHistory,
     start: Instant,
     end: Instant,
-    killed: Instant,
-    dead: Instant,
+    killed_at: Instant,
+    dead_at: Instant,
 ) -> Measures {
     let mut measures = Measures {
         answered: 0,
@@ -43,40 +42,43 @@ pub(crate) fn measure(
         replies_by_step: Vec::new(),
     };
 
-    let mut last_before = start;
-    let mut first_after = None::<Instant>;
-    let mut last = end;
+    let mut last_reply_before_kill = start;
+    let mut first_reply_after_kill = None::<Instant>;
+    let mut finished_at = end;
     for operation in history
         .operations()
         .filter(|operation| (start..end).contains(&operation.call))
     {
-        let Some(ret) = operation.ret else {
+        let Some(replied_at) = operation.ret else {
             measures.unknown += 1;
             continue;
         };
         measures.answered += 1;
+        let latency = replied_at.since(operation.call);
         measures
             .latency_us
-            .saturating_record(ret.since(operation.call).as_micros() as u64);
+            .saturating_record(latency.as_micros() as u64);
 
-        let step = (ret.since(start).as_millis() as u64 / STEP_MS) as usize;
+        let step = (replied_at.since(start).as_millis() as u64 / STEP_MS) as usize;
         if measures.replies_by_step.len() <= step {
             measures.replies_by_step.resize(step + 1, 0);
         }
         measures.replies_by_step[step] += 1;
 
-        last = last.max(ret);
-        if ret <= killed {
-            last_before = last_before.max(ret);
+        finished_at = finished_at.max(replied_at);
+        if replied_at <= killed_at {
+            last_reply_before_kill = last_reply_before_kill.max(replied_at);
         }
-        if operation.call >= dead {
-            first_after = Some(first_after.map_or(ret, |first| first.min(ret)));
+        if operation.call >= dead_at
+            && first_reply_after_kill.is_none_or(|first| replied_at < first)
+        {
+            first_reply_after_kill = Some(replied_at);
         }
     }
 
-    measures.failover = first_after.map(|first| first.since(last_before));
-    measures.throughput_ops_s =
-        (measures.answered as f64 / last.since(start).as_secs_f64().max(1e-9)) as u64;
+    measures.failover = first_reply_after_kill.map(|first| first.since(last_reply_before_kill));
+    let seconds = finished_at.since(start).as_secs_f64().max(1e-9);
+    measures.throughput_ops_s = (measures.answered as f64 / seconds) as u64;
     measures
 }
 

@@ -1,6 +1,4 @@
 //! `hovercraft demo`: kills the leader of a cluster under load, and checks what the clients saw.
-//!
-//! The service's [`CheckedLoad`] generates the requests and verifies the history.
 
 mod measures;
 mod report;
@@ -115,11 +113,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         );
     }
 
-    let checked = catalog()
+    let (app, new_load) = catalog()
         .apps
         .iter()
-        .find_map(|app| Some((app, app.checked.as_ref()?)));
-    let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
+        .find_map(|app| Some((app, app.checked.as_ref()?)))
+        .ok_or_else(|| missing_requests("demo"))?;
     let in_flight = usize::from(args.clients) * usize::from(args.in_flight);
     let load = Arc::from(new_load(in_flight));
 
@@ -141,12 +139,17 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         args.nodes,
         config.mode.name()
     ));
-    let node = if app.recording_factory.is_some() {
+    let node_command = if app.recording_factory.is_some() {
         NodeCommand::Recording(&app.name)
     } else {
         NodeCommand::Own(&app.name)
     };
-    let mut cluster = LocalCluster::start(config, Some(ports), ClusterFiles::temporary()?, node)?;
+    let mut cluster = LocalCluster::start(
+        config,
+        Some(ports),
+        ClusterFiles::temporary()?,
+        node_command,
+    )?;
     let Some(leader) = cluster.wait_ready(&events)? else {
         return Err(interrupted());
     };
@@ -165,6 +168,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })?;
 
     cluster.stop(&events);
+    // If the report can't be written, still print the summary before failing.
     let html = report.write(&directory).map_err(|error| {
         Failure::new(format!(
             "cannot write the report to {}: {error}",
@@ -190,7 +194,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Prints progress lines, prefixed with the elapsed time.
 struct ProgressLog {
     clock: Clock,
     to_stderr: bool,
@@ -211,7 +214,6 @@ impl ProgressLog {
     }
 }
 
-/// A cluster under load.
 struct Run<'a> {
     cluster: &'a mut LocalCluster,
     events: &'a Events,
@@ -224,7 +226,6 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// Starts the clients.
     fn begin(
         args: &Args,
         load: &Arc<dyn CheckedLoad>,
@@ -235,6 +236,7 @@ impl<'a> Run<'a> {
         let clock = Clock::new();
         let length = Duration::from_secs(args.seconds.into());
         let options = cluster.client_options();
+        // Spread the budget of operations evenly over the run, with 5% available from the start.
         let may_submit = move |progress: Progress| {
             let share = progress.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
             progress.all as f64 <= OPERATIONS_MAX * share
@@ -246,8 +248,8 @@ impl<'a> Run<'a> {
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(may_submit),
             crashes: None,
-            // The nodes may record every new session, so a series of new clients would never reach
-            // the end of the record.
+            // With recording nodes, every new session may add to the record, so reading it with a
+            // new client each time would never reach its end.
             reads_with_new_client: false,
         });
 
@@ -273,11 +275,11 @@ impl<'a> Run<'a> {
 
     /// Kills the aggregator and then the leader, lets the load finish, and checks the history.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
-        self.wait_until(self.start + self.length / 5, || false)?;
+        self.sleep_until(self.start + self.length / 5)?;
         self.kill_the_aggregator()?;
-        self.wait_until(self.start + self.length * 2 / 5, || false)?;
+        self.sleep_until(self.start + self.length * 2 / 5)?;
         let kill = self.kill_the_leader()?;
-        self.wait_until(self.start + self.length, || false)?;
+        self.sleep_until(self.start + self.length)?;
         let end = self.clock.now();
 
         let cluster = &*self.cluster;
@@ -312,7 +314,7 @@ impl<'a> Run<'a> {
                 Some("no operation submitted after the kill was answered".to_owned());
         }
 
-        let replies = |entry: &hovercraft_config::NodeEntry| Replies {
+        let replies_of = |entry: &hovercraft_config::NodeEntry| Replies {
             node: entry.id,
             replies: replies.get(&entry.requests).copied().unwrap_or(0),
         };
@@ -340,7 +342,7 @@ impl<'a> Run<'a> {
             failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
             killed_at_ms: kill.signalled_at.since(self.start).as_secs_f64() * 1e3,
             judgement,
-            replies: cluster.config.nodes.iter().map(replies).collect(),
+            replies: cluster.config.nodes.iter().map(replies_of).collect(),
             bodies_fetched: reports
                 .iter()
                 .map(|report| counter(report, "node.bodies_fetched"))
@@ -352,14 +354,15 @@ impl<'a> Run<'a> {
         })
     }
 
+    fn sleep_until(&self, deadline: Instant) -> Result<(), Failure> {
+        self.wait_until(deadline, || false)
+    }
+
     /// Waits until `deadline` or until `done` returns true. Fails on a stop signal.
     fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
         while !done() && self.clock.now() < deadline {
-            if self
-                .events
-                .wait(POLL_INTERVAL.min(deadline.since(self.clock.now())))
-                == Some(Event::Stop)
-            {
+            let timeout = POLL_INTERVAL.min(deadline.since(self.clock.now()));
+            if self.events.wait(timeout) == Some(Event::Stop) {
                 return Err(interrupted());
             }
         }
@@ -380,14 +383,15 @@ impl<'a> Run<'a> {
         ));
         self.cluster.aggregator = Some(aggregator);
 
-        let answered = self.clients.total();
-        self.wait_until(self.clock.now() + self.length / 10, || false)?;
+        let answered_before = self.clients.total();
+        self.sleep_until(self.clock.now() + self.length / 10)?;
         let after = AggCommits::count(self.cluster);
+        let answered = grouped(self.clients.total() - answered_before);
+        let timeouts = after.missed.saturating_sub(before.missed);
         self.progress.tell(format_args!(
-        "{} more operations answered without an aggregator; timeouts of the leader waiting for it: \
-         {}",
-        grouped(self.clients.total() - answered),
-        after.missed.saturating_sub(before.missed)
+            "{} more operations answered without an aggregator; timeouts of the leader waiting for \
+             it: {}",
+            answered, timeouts
         ));
 
         self.cluster.start_roles()?;
@@ -404,7 +408,6 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Kills the leader and waits for the cluster to answer again.
     fn kill_the_leader(&mut self) -> Result<Kill, Failure> {
         let clock = self.clock;
         let progress = self.progress;
@@ -433,21 +436,21 @@ impl<'a> Run<'a> {
         let victim = victim.ok_or_else(no_leader)?;
         let node = self.cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
 
-        let killed = clock.now();
+        let signalled_at = clock.now();
         node.kill();
-        let dead = clock.now();
-        self.clients.set_fault_time(dead);
+        let dead_at = clock.now();
+        self.clients.set_fault_time(dead_at);
         progress.tell(format_args!(
             "killed the leader n{victim} with kill -9 (pid {})",
             node.pid()
         ));
 
-        self.wait_until(dead + RECOVERY_TIMEOUT, || {
+        self.wait_until(dead_at + RECOVERY_TIMEOUT, || {
             self.clients.recovered().is_some()
         })?;
         progress.tell(match self.clients.recovered() {
             Some(recovered) => {
-                let ms = recovered.since(killed).as_secs_f64() * 1e3;
+                let ms = recovered.since(signalled_at).as_secs_f64() * 1e3;
                 format!("the cluster answers again {ms:.0} ms after the kill")
             }
             None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} of the kill"),
@@ -455,20 +458,18 @@ impl<'a> Run<'a> {
 
         Ok(Kill {
             node: victim,
-            signalled_at: killed,
-            dead_at: dead,
+            signalled_at,
+            dead_at,
         })
     }
 }
 
-/// The killing of the leader.
 struct Kill {
     node: u16,
     signalled_at: Instant,
     dead_at: Instant,
 }
 
-/// AggCommit counters, summed over all nodes.
 struct AggCommits {
     received: u64,
     missed: u64,
@@ -564,6 +565,7 @@ fn interrupted() -> Failure {
     Failure::new(INTERRUPTED).means("The cluster was stopped, so there is no result.")
 }
 
+/// Copies the processes' logs to `directory`, so that they outlive the cluster. Errors are ignored.
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
     _ = hovercraft_config::trusted::create_directory(directory);
     let logs = cluster.files.directory().to_owned();

@@ -18,7 +18,6 @@ pub(crate) struct Report {
     pub passed: bool,
     pub nodes: usize,
     pub mode: String,
-    /// `multicast` or `unicast`.
     pub fan_out: String,
     pub clients: usize,
     /// Per client.
@@ -41,12 +40,10 @@ pub(crate) struct Report {
     pub p99_us: u64,
     /// Usually an operation that waited for the failover.
     pub max_us: u64,
-    /// Node id of the killed leader.
     pub killed: u16,
     pub leader_after: u16,
     /// The gap in replies caused by the kill, or 0 if the cluster never recovered.
     pub failover_ms: f64,
-    /// Measured from the start of the load.
     pub killed_at_ms: f64,
     /// An undecided check counts as a failure.
     #[serde(flatten)]
@@ -56,12 +53,9 @@ pub(crate) struct Report {
     /// Bodies that the surviving nodes fetched from peers because the client's datagram was lost.
     pub bodies_fetched: u64,
     pub retransmitted: u64,
-    /// Operations that were sent in bundles.
     pub bundled: u64,
-    /// Path of the HTML report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<PathBuf>,
-    /// Completed operations per [`STEP_MS`] interval.
     #[serde(skip)]
     pub replies_by_step: Vec<u32>,
 }
@@ -77,7 +71,6 @@ impl Report {
         serde_json::to_string(self).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
     }
 
-    /// The result of the linearizability check, in one word.
     pub(crate) fn verdict(&self) -> &'static str {
         if self.judgement.linearizable {
             "yes"
@@ -88,7 +81,6 @@ impl Report {
         }
     }
 
-    /// Writes both files and returns the path of the HTML one.
     pub(crate) fn write(&mut self, directory: &Path) -> io::Result<PathBuf> {
         trusted::create_directory(directory)?;
         let html = directory.join("report.html");
@@ -175,7 +167,7 @@ impl Report {
         let replies: Vec<_> = self
             .replies
             .iter()
-            .map(|r| format!("n{} {}", r.node, grouped(r.replies)))
+            .map(|count| format!("n{} {}", count.node, grouped(count.replies)))
             .collect();
         row("replies by node", replies.join(", "));
         row(
@@ -208,7 +200,6 @@ impl Report {
         )
     }
 
-    /// Charts throughput over time, marking when the leader was killed.
     fn to_svg(&self) -> String {
         const WIDTH: f64 = 960.0;
         const HEIGHT: f64 = 260.0;
@@ -216,12 +207,12 @@ impl Report {
         const TOP: f64 = 30.0;
         const BOTTOM: f64 = TOP + HEIGHT;
 
-        let steps = self.replies_by_step.len().max(1) as f64;
-        let per_second = 1000.0 / STEP_MS as f64;
+        let duration_ms = self.replies_by_step.len().max(1) as f64 * STEP_MS as f64;
+        let steps_per_second = 1000.0 / STEP_MS as f64;
         let peak = self.replies_by_step.iter().copied().max().unwrap_or(0);
-        let highest = f64::from(peak.max(1));
-        let x = |ms: f64| LEFT + ms / (steps * STEP_MS as f64) * WIDTH;
-        let y = |count: f64| BOTTOM - count / highest * HEIGHT;
+        let y_max = f64::from(peak.max(1));
+        let x = |ms: f64| LEFT + ms / duration_ms * WIDTH;
+        let y = |count: f64| BOTTOM - count / y_max * HEIGHT;
 
         let mut area = format!("M{:.1} {BOTTOM:.1}", x(0.0));
         for (step, &count) in self.replies_by_step.iter().enumerate() {
@@ -233,7 +224,7 @@ impl Report {
                 level = y(f64::from(count))
             );
         }
-        _ = write!(area, "L{:.1} {BOTTOM:.1}Z", x(steps * STEP_MS as f64));
+        _ = write!(area, "L{:.1} {BOTTOM:.1}Z", x(duration_ms));
 
         let mut svg = format!(
             "<svg viewBox=\"0 0 {:.0} {:.0}\" xmlns=\"http://www.w3.org/2000/svg\" role=\"img\" \
@@ -241,7 +232,7 @@ impl Report {
             LEFT + WIDTH + 20.0,
             BOTTOM + 50.0
         );
-        let mut text = |x: f64, y: f64, anchor: &str, text: &str| {
+        let mut label = |x: f64, y: f64, anchor: &str, text: &str| {
             _ = write!(
                 svg,
                 "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>",
@@ -249,20 +240,20 @@ impl Report {
             );
         };
 
-        text(
+        label(
             LEFT,
             TOP - 12.0,
             "start",
             &format!("completed operations per second, in steps of {STEP_MS} ms"),
         );
         for share in [0.0, 0.5, 1.0] {
-            let rate = (highest * share * per_second) as u64;
-            text(LEFT - 8.0, y(highest * share) + 4.0, "end", &grouped(rate));
+            let rate = (y_max * share * steps_per_second) as u64;
+            label(LEFT - 8.0, y(y_max * share) + 4.0, "end", &grouped(rate));
         }
 
-        let seconds = (steps * STEP_MS as f64 / 1000.0) as u64;
+        let seconds = (duration_ms / 1000.0) as u64;
         for second in 0..=seconds {
-            text(
+            label(
                 x(second as f64 * 1000.0),
                 BOTTOM + 18.0,
                 "middle",
@@ -271,7 +262,7 @@ impl Report {
         }
 
         let killed = format!("leader n{} killed", self.killed);
-        text(
+        label(
             x(self.killed_at_ms),
             BOTTOM + 38.0,
             "middle",
@@ -286,7 +277,7 @@ impl Report {
              x1=\"{kill:.1}\" y1=\"{TOP}\" x2=\"{kill:.1}\" \
              y2=\"{:.1}\"><title>{killed}</title></line></svg>",
             x(self.killed_at_ms),
-            self.failover_ms / (steps * STEP_MS as f64) * WIDTH,
+            self.failover_ms / duration_ms * WIDTH,
             LEFT + WIDTH,
             BOTTOM + 24.0,
             kill = x(self.killed_at_ms),

@@ -19,7 +19,7 @@ const SYNCS_MAX: usize = 15;
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
-    let Some(data) = &config.data_dir else {
+    let Some(data_dir) = &config.data_dir else {
         return Vec::new();
     };
     if config.durability() == Durability::Memory {
@@ -27,19 +27,19 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     }
 
     // The node creates missing directories, so check the nearest one that exists.
-    let directory = data
+    let directory = data_dir
         .ancestors()
         .find(|path| path.exists())
         .unwrap_or(Path::new("."));
 
-    let failed = |error: io::Error| {
+    let write_error_finding = |error: io::Error| {
         let todo = match error.kind() {
             io::ErrorKind::StorageFull => {
                 "Enlarge the disk, or delete other files on it.".to_owned()
             }
             _ => format!(
                 "Make sure that {} is writable by the nodes' user and has free space.",
-                data.display()
+                data_dir.display()
             ),
         };
         let what = format!("cannot write to {}: {error}", directory.display());
@@ -47,8 +47,8 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     };
 
     vec![
-        space(directory).unwrap_or_else(failed),
-        speed(config, directory).unwrap_or_else(failed),
+        space(directory).unwrap_or_else(write_error_finding),
+        speed(config, directory).unwrap_or_else(write_error_finding),
     ]
 }
 
@@ -61,7 +61,7 @@ fn space(directory: &Path) -> io::Result<Finding> {
         short_bytes(size)
     );
     let space = DiskSpace { available, size };
-    let exits = format!(
+    let low_space_advice = format!(
         "A node exits below {}. Enlarge the disk, or delete other files on it.",
         short_bytes(space.floor())
     );
@@ -72,9 +72,9 @@ fn space(directory: &Path) -> io::Result<Finding> {
             "A node needs a file system of at least {minimum} MiB. Enlarge the disk."
         ))
     } else if available < space.floor() {
-        Critical.of("disk", what).todo(exits)
+        Critical.of("disk", what).todo(low_space_advice)
     } else if available < space.reserve() || is_nearly_full(available, size) {
-        Warning.of("disk", what).todo(exits)
+        Warning.of("disk", what).todo(low_space_advice)
     } else {
         Severity::Ok.of("disk", what)
     })
@@ -83,17 +83,19 @@ fn space(directory: &Path) -> io::Result<Finding> {
 fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let mut file = create_unnamed(directory)?;
     let clock = Clock::new();
-    let mut times = Vec::new();
-    while times.is_empty() || (times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX) {
+    let mut latencies = Vec::new();
+    while latencies.is_empty()
+        || (latencies.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX)
+    {
         let started = clock.now();
         file.write_all(&[0xa5; 4096])?;
         file.sync_data()?;
-        times.push(clock.now().since(started));
+        latencies.push(clock.now().since(started));
     }
 
-    times.sort();
-    let median = times[times.len() / 2];
-    let max = times[times.len() - 1];
+    latencies.sort();
+    let median = latencies[latencies.len() / 2];
+    let max = latencies[latencies.len() - 1];
     let what = format!(
         "a write with fdatasync takes {}, at most {}",
         short_time(median),

@@ -12,7 +12,6 @@ use crate::output::short_bytes;
 struct Limit {
     resource: Resource,
     name: &'static str,
-    /// The lowest safe value.
     min: u64,
     raise_with: &'static str,
 }
@@ -53,6 +52,7 @@ pub(super) fn clock() -> Finding {
 
 pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "limits";
+
     let mut findings = Vec::new();
     for Limit {
         resource,
@@ -78,8 +78,9 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
         ),
         _ => ("memory_bytes", limits.memory_bytes.unwrap_or(0)),
     };
-    if let Some(memory) = machine::memory().filter(|memory| *memory < needed as u64) {
-        let [memory, needed] = [memory, needed as u64].map(short_bytes);
+    let needed = needed as u64;
+    if let Some(memory) = machine::memory().filter(|memory| *memory < needed) {
+        let [memory, needed] = [memory, needed].map(short_bytes);
         let what = format!("a node may use {memory} of memory, but its limits add up to {needed}");
         findings.push(
             Warning

@@ -70,46 +70,53 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let path = find_config(args.config.as_deref())?;
     let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
-    let own = network::own_nodes(&config);
+    let local_nodes = network::own_nodes(&config);
 
-    let mut local = configuration(&config);
-    local.extend(keys(&config));
-    local.extend(network::check(&config));
-    local.push(machine::clock());
-    if !own.is_empty() || args.before_start {
-        local.extend(machine::limits(&config));
-        local.extend(disk::check(&config));
+    let mut machine_findings = configuration(&config);
+    machine_findings.extend(keys(&config));
+    machine_findings.extend(network::check(&config));
+    machine_findings.push(machine::clock());
+    if !local_nodes.is_empty() || args.before_start {
+        machine_findings.extend(machine::limits(&config));
+        machine_findings.extend(disk::check(&config));
     }
 
-    let mut cluster = Vec::new();
+    let mut cluster_findings = Vec::new();
     if args.before_start {
         let nodes = match args.id {
             Some(id) => vec![NodeId(id)],
-            None => own.iter().map(|entry| entry.node()).collect(),
+            None => local_nodes.iter().map(|entry| entry.node()).collect(),
         };
         for finding in start::check(&config, &nodes, args.app.as_deref()) {
             // Skip duplicates, such as findings about a key file that the nodes share.
-            if !local.iter().any(|known| known.what == finding.what) {
-                local.push(finding);
+            if !machine_findings
+                .iter()
+                .any(|other| other.what == finding.what)
+            {
+                machine_findings.push(finding);
             }
         }
     } else {
         let mut service = None;
-        cluster = watch(&config, args.watch, &mut service)
+        cluster_findings = watch(&config, args.watch, &mut service)
             .unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
-        if service.is_some() && !own.is_empty() {
+        if service.is_some() && !local_nodes.is_empty() {
             for app in catalog().apps_named(service.as_deref()) {
-                local.extend((app.examine)());
+                machine_findings.extend((app.examine)());
             }
         }
     }
 
-    let problems = problems(&local) + problems(&cluster);
+    let problems = problems(&machine_findings) + problems(&cluster_findings);
     if args.json {
-        say(json!({ "healthy": problems == 0, "machine": local, "cluster": cluster }));
+        say(json!({
+            "healthy": problems == 0,
+            "machine": machine_findings,
+            "cluster": cluster_findings,
+        }));
     } else {
-        print("This machine", &local);
-        print("The cluster", &cluster);
+        print("This machine", &machine_findings);
+        print("The cluster", &cluster_findings);
         say(format_args!(
             "Found {}.",
             counted(problems as u64, "problem")
@@ -122,7 +129,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Counts the findings that fail the command: warnings or worse.
 fn problems(findings: &[Finding]) -> usize {
     findings
         .iter()
@@ -132,6 +138,7 @@ fn problems(findings: &[Finding]) -> usize {
 
 fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "configuration";
+
     let nodes = counted(config.nodes.len() as u64, "node");
     let mode = config.mode.name();
     let mut findings = vec![Severity::Ok.of(
@@ -143,11 +150,11 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     )];
 
     let warnings = config.warnings();
-    // `warnings` only includes this advice if the cluster spans several machines.
-    let memory = config
+    // `warnings` has the advice on memory durability only if the cluster spans several machines.
+    let memory_advice = config
         .memory_advice()
         .filter(|advice| !warnings.contains(advice));
-    for warning in warnings.iter().chain(&memory) {
+    for warning in warnings.iter().chain(&memory_advice) {
         findings.push(Advice.of(CHECK, warning));
     }
     findings
@@ -172,7 +179,8 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
     })
 }
 
-/// Watches the cluster for `time`, and sets `service` to the name that its nodes report.
+/// Observes the cluster twice, `time` apart, and diagnoses it. Sets `service` to the name that its
+/// nodes report.
 #[expect(
     clippy::disallowed_methods,
     reason = "rates need two reports with time between them"
@@ -199,6 +207,7 @@ fn watch(
     std::thread::sleep(time);
     let interval = observer.observe()?;
     *service = interval.nodes.first().map(|node| node.now.service.clone());
+
     let mut findings = diagnose(&interval);
     findings.extend(differences(config, &interval));
     if let Some(leader) = interval.leader()
@@ -237,7 +246,6 @@ fn advice_from_leader(leader: &StatusReport) -> Vec<Finding> {
     findings
 }
 
-/// Reports nodes whose mode or durability differs from `config`.
 fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
         let id = node.now.node;
@@ -268,15 +276,18 @@ fn print(heading: &str, findings: &[Finding]) {
     say("");
 }
 
-/// Wraps a finding to `columns`.
 fn lines(finding: &Finding, columns: usize) -> Vec<String> {
-    let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
-    let blank = " ".repeat(margin.len());
-    let width = columns.saturating_sub(margin.len()).max(30);
+    const MIN_WIDTH: usize = 30;
+
+    let mut prefix = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
+    let indent = " ".repeat(prefix.len());
+    let width = columns.saturating_sub(prefix.len()).max(MIN_WIDTH);
     let text = wrapped(&format!("{}\n{}", finding.what, finding.todo), width);
+
+    // Only the first line shows the severity and the check.
     text.trim_end()
         .lines()
-        .map(|line| std::mem::replace(&mut margin, blank.clone()) + line)
+        .map(|line| std::mem::replace(&mut prefix, indent.clone()) + line)
         .collect()
 }
 

@@ -10,7 +10,6 @@ use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 
-/// Returns the nodes whose address is on this machine.
 pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
     config
         .nodes
@@ -55,7 +54,8 @@ fn datapath(config: &ClusterConfig) -> Finding {
     }
 }
 
-/// Unlike `--before-start`, this doesn't attach, because a running node may own the interface.
+/// Checks a kernel-bypass datapath without attaching it, because a running node may own the
+/// interface.
 fn bypassing_datapath(config: &ClusterConfig) -> Finding {
     let name = &config.datapath;
     match Provider::named(name) {
@@ -68,12 +68,13 @@ fn bypassing_datapath(config: &ClusterConfig) -> Finding {
     }
 }
 
+/// Checks that every node has a route, and that the smallest MTU among them is large enough.
 fn paths(config: &ClusterConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut smallest = None;
+    let mut payload_sizes = Vec::new();
     for entry in &config.nodes {
         match Route::to(entry.peers) {
-            Ok(route) => smallest = smallest.into_iter().chain([route.packet_max]).min(),
+            Ok(route) => payload_sizes.push(route.packet_max),
             Err(error) => {
                 let what = format!("cannot send to n{} at {}: {error}", entry.id, entry.peers);
                 let finding = Warning.of("route", what);
@@ -82,7 +83,7 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
         }
     }
 
-    let Some(payload) = smallest else {
+    let Some(payload) = payload_sizes.into_iter().min() else {
         return findings;
     };
     let what = format!("routes to the nodes carry datagrams of {payload} bytes");
@@ -96,7 +97,6 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-/// Checks the socket buffer limits, if the system exposes them.
 fn buffers(config: &ClusterConfig) -> Option<Finding> {
     let [receive, send] = hovercraft_platform::network::buffer_limits()?;
     let sizes = BufferSizes {

@@ -25,6 +25,7 @@ pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>)
             finding.todo("Compare `nodes` with `ip addr`. Behind NAT, select the node with --id."),
         ];
     }
+
     nodes
         .iter()
         .flat_map(|node| check_node(config, *node, app))
@@ -42,6 +43,7 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
         .iter()
         .map(|error| error_finding(node, error))
         .collect();
+
     let loaded = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state);
     if let Err(error) = &loaded {
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
@@ -59,13 +61,13 @@ fn check_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Fi
     }
 
     // A node can start without this port, but its peers then only detect a crash by timeout.
-    let watched = config.entry(node).map(|entry| entry.local(entry.peers));
-    if let Some(at) = watched
-        && let Some(error) = TcpListener::bind(at).err()
+    let tcp_address = config.entry(node).map(|entry| entry.local(entry.peers));
+    if let Some(address) = tcp_address
+        && let Some(error) = TcpListener::bind(address).err()
     {
         let finding = Warning.of(
             "ports",
-            format!("{node} cannot listen for TCP connections at {at}: {error}"),
+            format!("{node} cannot listen for TCP connections at {address}: {error}"),
         );
         findings.push(finding.todo("Find the process with `ss -tulnp`, or choose another port."));
     }

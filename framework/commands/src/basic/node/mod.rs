@@ -19,7 +19,6 @@ use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// How long to wait for the configured host names to resolve.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run one node in the foreground, until Ctrl-C.
@@ -84,22 +83,23 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         _ => &app.factory,
     };
 
-    let failed = |error| failure(&config, id, &error);
+    let to_failure = |error| failure(&config, id, &error);
     let signals = StopSignals::listen()?;
     if let Some(entry) = config.entry(id) {
         bypass::attach_and_drop_capabilities(&config, &entry.advertised())?;
     }
     let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop)
-        .map_err(failed)?;
+        .map_err(to_failure)?;
     let handle = node.clone();
     signals.forward(move || handle.stop())?;
     let _watchdog = Watchdog::start(node.clone())?;
 
-    block_on(node.stopped()).map_err(failed)?;
+    block_on(node.stopped()).map_err(to_failure)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Picks the exit code, which tells a process supervisor whether a restart can help.
+/// Converts a node's error into a failure whose exit code tells a process supervisor whether a
+/// restart can help.
 fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
     let message = format!("{error:#}");
     match error.kind() {

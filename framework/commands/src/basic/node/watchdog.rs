@@ -8,7 +8,6 @@ use sd_notify::NotifyState;
 
 use crate::output::Failure;
 
-/// How often to poll a node that is starting.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check a ready node for a restart, if the unit has no watchdog.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -21,8 +20,8 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts reporting. The unit counts as started, and `systemctl restart` returns, once the node
-    /// can vote and has the committed data.
+    /// Starts notifying systemd. The unit counts as started once the node can vote and has the
+    /// committed data.
     ///
     /// systemd's timeouts are held off while the node waits for its peers or `cluster init`, or
     /// restarts to repair its data, because killing it wouldn't help.
@@ -40,22 +39,25 @@ impl Watchdog {
     }
 }
 
+/// Reports the node's readiness and liveness to systemd until `stopped` closes. Starts over
+/// whenever the node restarts.
 fn report(node: &Supervisor, stopped: &Receiver<()>) {
+    const UNSET_ENV: bool = false;
+    const PINGS_PER_TIMEOUT: u64 = 4;
+
     let mut timeout_us = 0;
-    let watchdog_interval = if sd_notify::watchdog_enabled(false, &mut timeout_us) {
-        Some(Duration::from_micros(timeout_us / 4))
-    } else {
-        None
-    };
+    let watchdog_interval = sd_notify::watchdog_enabled(UNSET_ENV, &mut timeout_us)
+        .then(|| Duration::from_micros(timeout_us / PINGS_PER_TIMEOUT));
     let startup_interval =
         watchdog_interval.map_or(STARTUP_INTERVAL, |interval| interval.min(STARTUP_INTERVAL));
-    let stops_within = |time| stopped.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
+    let wait_for_stop = |time| stopped.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
+    let notify = |state: NotifyState<'_>| sd_notify::notify(UNSET_ENV, &[state]);
 
     loop {
         let status = NotifyState::Status(
             "not ready yet; `hovercraft status` shows what the node is waiting for",
         );
-        if let Err(error) = sd_notify::notify(false, &[status]) {
+        if let Err(error) = notify(status) {
             tracing::warn!(
                 %error,
                 "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX"
@@ -63,24 +65,25 @@ fn report(node: &Supervisor, stopped: &Receiver<()>) {
         }
 
         while !node.is_ready() {
-            if stops_within(startup_interval) {
+            if wait_for_stop(startup_interval) {
                 return;
             }
             if node.stalled_for().is_zero() {
-                _ = sd_notify::notify(false, &[NotifyState::ExtendTimeoutUsec(START_EXTENSION_US)]);
-                _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+                _ = notify(NotifyState::ExtendTimeoutUsec(START_EXTENSION_US));
+                _ = notify(NotifyState::Watchdog);
             }
         }
 
-        _ = sd_notify::notify(false, &[NotifyState::Status("")]);
-        _ = sd_notify::notify(false, &[NotifyState::Ready]);
+        _ = notify(NotifyState::Status(""));
+        _ = notify(NotifyState::Ready);
+
         let restarts = node.restarts();
         while node.restarts() == restarts {
-            if stops_within(watchdog_interval.unwrap_or(IDLE_INTERVAL)) {
+            if wait_for_stop(watchdog_interval.unwrap_or(IDLE_INTERVAL)) {
                 return;
             }
             if watchdog_interval.is_some() && node.stalled_for().is_zero() {
-                _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+                _ = notify(NotifyState::Watchdog);
             }
         }
     }

@@ -19,9 +19,9 @@ pub(super) fn all(
     problem: Option<&str>,
 ) -> Value {
     let mut json = match survey.members() {
-        Some(all) => {
-            let mut json = membership(all);
-            for (position, id) in all.membership.members.keys().enumerate() {
+        Some(report) => {
+            let mut json = membership(report);
+            for (position, id) in report.membership.members.keys().enumerate() {
                 add_state(&mut json["members"][position], survey.report_of(*id));
             }
             json
@@ -59,17 +59,16 @@ pub(super) fn all(
     json
 }
 
-/// Describes only the membership. `error` explains why the nodes' state is missing.
-pub(super) fn only_members(config: &Path, all: &MembersReport, error: &str) -> Value {
-    let mut json = membership(all);
+pub(super) fn only_members(config: &Path, report: &MembersReport, error: &str) -> Value {
+    let mut json = membership(report);
     json["config"] = json!(config);
     json["error"] = error.into();
     json
 }
 
-fn membership(all: &MembersReport) -> Value {
-    let mut json = members::to_json(all);
-    json["cluster"] = format!("{:016x}", all.cluster.0).into();
+fn membership(report: &MembersReport) -> Value {
+    let mut json = members::to_json(report);
+    json["cluster"] = format!("{:016x}", report.cluster.0).into();
     json
 }
 
@@ -177,8 +176,11 @@ fn node_to_json(node: &NodeReply) -> Value {
 }
 
 fn histogram_to_json(histogram: &Histogram) -> (String, Value) {
-    let [p50, p99, p999] =
-        [0.5, 0.99, 0.999].map(|at| histogram.quantile(at).map(|time| time.as_micros() as u64));
+    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| {
+        histogram
+            .quantile(quantile)
+            .map(|time| time.as_micros() as u64)
+    });
     let buckets = histogram
         .cumulative()
         .map(|(bound, count)| [bound.as_micros() as u64, count]);

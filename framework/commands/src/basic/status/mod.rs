@@ -96,9 +96,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new(error));
     }
 
-    let split = health::other_group(&config, survey.reports())
+    let cluster_mismatch = health::other_group(&config, survey.reports())
         .or_else(|| health::two_clusters(survey.reports()));
-    let problem = match &split {
+    let problem = match &cluster_mismatch {
         Some(finding) => Some(finding.what.clone()),
         None => survey.problem(),
     };
@@ -112,7 +112,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(text::all(&survey, &roles, detail));
     }
 
-    if let Some(finding) = &split {
+    if let Some(finding) = &cluster_mismatch {
         tell(format_args!("error: {}\n{}", finding.what, finding.todo));
     }
     Ok(if problem.is_none() {
@@ -135,11 +135,12 @@ fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
                 status: admin::role_status(options, address),
             })
         };
-        let roles: Vec<_> = health::roles(config).map(ask_role).collect();
+        let threads: Vec<_> = health::roles(config).map(ask_role).collect();
         let survey = Survey::take(options);
 
-        let roles = roles.into_iter().map(|role| {
-            role.join()
+        let roles = threads.into_iter().map(|thread| {
+            thread
+                .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
         (survey, roles.collect())

@@ -22,7 +22,6 @@ pub(super) struct Survey {
     overview: Option<Overview>,
 }
 
-/// The result of querying one address.
 pub(super) struct NodeReply {
     /// The node that replied, or the one expected at this address if none did.
     pub(super) id: NodeId,
@@ -69,6 +68,8 @@ impl Survey {
         })
     }
 
+    /// Queries the `configured` nodes with `ask`, and then any further members that the replies
+    /// reveal, until there are no new addresses.
     fn with(
         configured: &[(NodeId, Address)],
         ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>,
@@ -77,17 +78,17 @@ impl Survey {
             nodes: ask(configured),
             overview: None,
         };
-        let mut asked: Vec<Address> = configured.iter().map(|(_, address)| *address).collect();
+        let mut queried: Vec<Address> = configured.iter().map(|(_, address)| *address).collect();
         loop {
             survey.match_with_members();
-            let mut further = survey.silent_members();
-            further.retain(|(_, address)| !asked.contains(address));
-            if further.is_empty() {
+            let mut discovered = survey.silent_members();
+            discovered.retain(|(_, address)| !queried.contains(address));
+            if discovered.is_empty() {
                 return survey;
             }
 
-            asked.extend(further.iter().map(|(_, address)| *address));
-            for reply in ask(&further) {
+            queried.extend(discovered.iter().map(|(_, address)| *address));
+            for reply in ask(&discovered) {
                 survey.add(reply);
             }
         }
@@ -97,12 +98,14 @@ impl Survey {
         let Some(members) = newest_members(&self.nodes).cloned() else {
             return;
         };
-        let all = &members.membership.members;
+        let by_id = &members.membership.members;
 
-        // If all nodes share one host name, the configuration doesn't say which address is whose.
+        // If all nodes share one host name, the configuration doesn't say which address is whose,
+        // so identify the silent nodes from the membership.
         for node in self.nodes.iter_mut().filter(|node| node.status.is_err()) {
-            let mut members = all.iter();
-            let found = members.find(|(_, member)| member.addresses.requests == node.address);
+            let found = by_id
+                .iter()
+                .find(|(_, member)| member.addresses.requests == node.address);
             if let Some((id, _)) = found {
                 node.id = id.node();
             }
@@ -110,18 +113,21 @@ impl Survey {
 
         // `Overview` uses each node's first report, so sort those from former incarnations last.
         let mut reports: Vec<StatusReport> = self.reports().cloned().collect();
-        reports.sort_by_key(|report| !all.keys().any(|id| is_from(report, *id)));
+        reports.sort_by_key(|report| !by_id.keys().any(|id| is_from(report, *id)));
         self.overview = Some(Overview::new(members, reports));
     }
 
-    /// Returns the members that haven't replied at any address (behind NAT, it may be another).
+    /// Returns the members that haven't replied. Behind NAT, a member may have replied at an
+    /// address other than its own.
     fn silent_members(&self) -> Vec<(NodeId, Address)> {
-        let members = self
-            .members()
-            .into_iter()
-            .flat_map(|members| &members.membership.members);
-        let silent = members.filter(|(id, _)| self.report_of(**id).is_none());
-        silent
+        let Some(report) = self.members() else {
+            return Vec::new();
+        };
+        report
+            .membership
+            .members
+            .iter()
+            .filter(|(id, _)| self.report_of(**id).is_none())
             .map(|(id, member)| (id.node(), member.addresses.requests))
             .collect()
     }
@@ -135,19 +141,18 @@ impl Survey {
         }
     }
 
-    /// The configured nodes in order, followed by the other members.
     pub(super) fn nodes(&self) -> &[NodeReply] {
         &self.nodes
     }
 
-    /// All reports, including those from non-members.
     pub(super) fn reports(&self) -> impl Iterator<Item = &StatusReport> + Clone {
         self.nodes
             .iter()
             .filter_map(|node| node.status.as_ref().ok())
     }
 
-    /// Excludes other clusters, whose terms and leaders say nothing about this one.
+    /// Returns the reports from this cluster only. The terms and leaders of another cluster say
+    /// nothing about it.
     pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports()
             .filter(move |report| !self.is_foreign(report))
@@ -157,9 +162,9 @@ impl Survey {
         let Some(members) = self.members() else {
             return false;
         };
-        let belongs = report.group == members.group.0
+        let is_same_cluster = report.group == members.group.0
             && ClusterId(report.cluster).agrees_with(members.cluster);
-        !belongs && !members.is_unreplicated()
+        !is_same_cluster && !members.is_unreplicated()
     }
 
     pub(super) fn members(&self) -> Option<&MembersReport> {
@@ -183,12 +188,11 @@ impl Survey {
             .max_by_key(|report| report.commit)
     }
 
-    /// Returns the node that claims to be the leader.
     pub(super) fn leader(&self) -> Option<NodeId> {
         leader_of(self.own_reports()).map(NodeId)
     }
 
-    /// Always `None` for unreplicated nodes.
+    /// Returns the report of the leader with the highest term. Unreplicated nodes have no leader.
     pub(super) fn leader_report(&self) -> Option<&StatusReport> {
         self.own_reports()
             .filter(|report| report.role == "leader")
@@ -226,7 +230,7 @@ impl Survey {
             .unwrap_or_default();
         let is_member = |node: &NodeReply| {
             self.members()
-                .is_some_and(|all| all.membership.of_node(node.id).is_some())
+                .is_some_and(|members| members.membership.of_node(node.id).is_some())
         };
 
         for node in self.nodes.iter().filter(|node| !is_member(node)) {
@@ -239,14 +243,14 @@ impl Survey {
         reasons
     }
 
-    /// Returns a finding if the cluster isn't serving.
     pub(super) fn outage(&self) -> Option<Finding> {
         // The finding advises starting each silent node, but a removed one would just exit again.
-        let silent = self
+        let silent: Vec<u32> = self
             .nodes
             .iter()
-            .filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed);
-        let silent: Vec<u32> = silent.map(|node| node.id.into()).collect();
+            .filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed)
+            .map(|node| node.id.into())
+            .collect();
         health::outage(&Vec::from_iter(self.own_reports()), &silent)
     }
 
@@ -275,7 +279,6 @@ impl Survey {
         )
     }
 
-    /// Summarizes the outage or leader problem in one line.
     pub(super) fn problem(&self) -> Option<String> {
         match self.outage() {
             Some(outage) => outage.what.lines().next().map(str::to_owned),
@@ -311,19 +314,27 @@ fn is_from(report: &StatusReport, id: MemberId) -> bool {
 /// knows the most nodes wins. A recovered cluster still knows the nodes it left behind, as removed,
 /// so it ties and wins on its higher term.
 fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
-    let all = nodes.iter().filter_map(|node| node.members.as_ref());
-    let known = |report: &MembersReport| {
+    let reports = nodes.iter().filter_map(|node| node.members.as_ref());
+    let known_node_count = |report: &MembersReport| {
         nodes
             .iter()
             .filter(|node| knows(&report.membership, node))
             .count()
     };
 
-    let cluster = all
+    let cluster = reports
         .clone()
-        .max_by_key(|report| (report.leader.is_some(), known(report), report.term))?
+        .max_by_key(|report| {
+            (
+                report.leader.is_some(),
+                known_node_count(report),
+                report.term,
+            )
+        })?
         .cluster;
-    all.filter(|report| report.cluster.agrees_with(cluster))
+
+    reports
+        .filter(|report| report.cluster.agrees_with(cluster))
         .max_by_key(|report| {
             (
                 report.membership.epoch,
@@ -342,7 +353,7 @@ fn knows(membership: &Membership, node: &NodeReply) -> bool {
             .any(|member| member.addresses.requests == node.address)
 }
 
-/// Uses a thread per node, so that an unresponsive one doesn't delay the others.
+/// Queries each node on its own thread, so that an unresponsive one doesn't delay the others.
 fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
     thread::scope(|scope| {
         let spawn = |&(id, address)| scope.spawn(move || ask(options, id, address));
@@ -359,10 +370,10 @@ fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
 }
 
 fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
-    let failed = |why, members| NodeReply {
+    let failed = |reason, members| NodeReply {
         id,
         address,
-        status: Err(why),
+        status: Err(reason),
         members,
     };
     let mut operator = match Operator::connect(options) {

@@ -19,9 +19,7 @@ use crate::reports::{
 
 #[derive(Clone, Copy)]
 pub(super) struct Detail {
-    /// Queues, all addresses, and the settings.
     pub(super) verbose: bool,
-    /// All counters, not just those for drops.
     pub(super) counters: bool,
 }
 
@@ -64,8 +62,8 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
 
     if detail.verbose {
         lines.push(format!("\n{}", queues(survey)));
-        if let Some(all) = survey.members() {
-            lines.push(format!("\n{}", members::table(all)));
+        if let Some(report) = survey.members() {
+            lines.push(format!("\n{}", members::table(report)));
         }
         lines.extend(survey.newest().and_then(settings));
     }
@@ -79,21 +77,20 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
     lines.join("\n")
 }
 
-/// Describes only the membership, for a key that may not query the nodes' state.
-pub(super) fn only_members(all: &MembersReport) -> String {
-    let mut lines = Vec::from_iter(heading(all));
-    lines.push(members::table(all).to_string());
+pub(super) fn only_members(report: &MembersReport) -> String {
+    let mut lines = Vec::from_iter(heading(report));
+    lines.push(members::table(report).to_string());
     lines.join("\n")
 }
 
-fn heading(all: &MembersReport) -> Option<String> {
-    if all.is_unreplicated() {
+fn heading(report: &MembersReport) -> Option<String> {
+    if report.is_unreplicated() {
         return None;
     }
     Some(format!(
         "cluster {:016x}, {}",
-        all.cluster.0,
-        members::heading(all)
+        report.cluster.0,
+        members::heading(report)
     ))
 }
 
@@ -102,7 +99,7 @@ fn table(survey: &Survey) -> Table {
         "node", "role", "term", "first", "last", "commit", "applied", "replies", "binary",
         "member", "address",
     ]);
-    let total: u64 = survey
+    let total_replies: u64 = survey
         .reports()
         .map(|report| counter(report, REPLIES))
         .sum();
@@ -115,7 +112,10 @@ fn table(survey: &Survey) -> Table {
             row.push(report.term.to_string());
             let indexes = [report.first, report.last, report.commit, report.applied];
             row.extend(indexes.map(|index| index.to_string()));
-            row.push(format!("{replies} ({}%)", replies * 100 / total.max(1)));
+            row.push(format!(
+                "{replies} ({}%)",
+                replies * 100 / total_replies.max(1)
+            ));
             row.push(format!("v{}", report.build_version));
         } else {
             row.push("unreachable".to_owned());
@@ -140,7 +140,7 @@ fn describe_standing(standing: Standing) -> String {
     }
 }
 
-/// Describes what all nodes should have in common, listing every value if they differ.
+/// Describes the service, mode and durability. If the nodes disagree on one, lists every value.
 fn setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
         let values: BTreeSet<&str> = survey
@@ -225,15 +225,13 @@ fn queues(survey: &Survey) -> Table {
     ]);
     for report in survey.reports() {
         let mut row = vec![format!("n{}", report.node)];
-        row.extend(
-            [
-                report.epoch,
-                report.unordered,
-                report.pending,
-                report.missing,
-            ]
-            .map(|n| n.to_string()),
-        );
+        let numbers = [
+            report.epoch,
+            report.unordered,
+            report.pending,
+            report.missing,
+        ];
+        row.extend(numbers.map(|number| number.to_string()));
         row.extend([&report.mode, &report.service, &report.durability].map(String::clone));
         table.row(row);
     }
@@ -261,16 +259,17 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
         Err(error) => return format!("{name}: {error}"),
     };
 
-    let short = |name: &str| {
+    let without_prefix = |name: &str| {
         name.split_once('.')
-            .map_or(name, |(_, short)| short)
+            .map_or(name, |(_, rest)| rest)
             .to_owned()
     };
-    let gauges = status
+    let gauges: Vec<String> = status
         .gauges
         .iter()
-        .map(|gauge| format!("{} {}", short(&gauge.name), gauge.value));
-    let gauges = gauges.collect::<Vec<_>>().join(", ");
+        .map(|gauge| format!("{} {}", without_prefix(&gauge.name), gauge.value))
+        .collect();
+    let gauges = gauges.join(", ");
 
     if detail.counters {
         return format!(
@@ -285,7 +284,6 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
     format!("{name} at {}: {gauges}{dropped}", status.address)
 }
 
-/// Describes the leader's view of each follower's progress.
 fn peers(survey: &Survey) -> Option<String> {
     let leader = survey.leader_report()?;
     let lines: Vec<String> = leader
@@ -304,7 +302,7 @@ fn peers(survey: &Survey) -> Option<String> {
 }
 
 fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
-    let own = survey.own_reports().find(|report| report.node == peer.node);
+    let peer_report = survey.own_reports().find(|report| report.node == peer.node);
     let progress = if peer.needs_snapshot {
         "needs a snapshot, "
     } else if peer.heard_us_ago.is_none() {
@@ -312,40 +310,39 @@ fn describe_peer(survey: &Survey, peer: &PeerStatus) -> String {
         ""
     } else if !peer.in_step {
         "lags behind, "
-    } else if own.is_some_and(|report| report.unready().is_some()) {
+    } else if peer_report.is_some_and(|report| report.unready().is_some()) {
         "gets new entries but is not ready, "
     } else {
         "keeps up, "
     };
 
-    let heard = match peer.heard_us_ago {
+    let last_contact = match peer.heard_us_ago {
         Some(us) if us < 1_000_000 => format!("last heard {:.1} ms ago", us as f64 / 1000.0),
         Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
         None => "no contact".to_owned(),
     };
-    let copies = if peer.without_multicast {
+    let unicast_note = if peer.without_multicast {
         ", gets copies because multicast does not reach it"
     } else {
         ""
     };
-    let lost = if own.is_none() && is_heard(peer) {
+    let timeout_note = if peer_report.is_none() && is_heard(peer) {
         "; its own report did not arrive in time"
     } else {
         ""
     };
 
     format!(
-        "  n{}: matched {}, applied {}, {} replies pending, {progress}{heard}{copies}{lost}",
+        "  n{}: matched {}, applied {}, {} replies pending, \
+         {progress}{last_contact}{unicast_note}{timeout_note}",
         peer.node, peer.matched, peer.applied, peer.owed
     )
 }
 
-/// Lists the non-zero drop counters, if any.
 fn drops(counters: &[CounterValue]) -> Option<String> {
-    let dropped = counters
+    let dropped: Vec<_> = counters
         .iter()
-        .filter(|counter| counter.value > 0 && counts_drops(&counter.name));
-    let dropped: Vec<_> = dropped
+        .filter(|counter| counter.value > 0 && counts_drops(&counter.name))
         .map(|counter| format!("{} {}", counter.name, counter.value))
         .collect();
     if dropped.is_empty() {

@@ -11,7 +11,6 @@ use crate::processes::{self, Event, Events, Process, Role};
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A front end's child process, which is killed on drop.
 pub(super) struct LocalFrontEnd {
     kind: FrontEnd,
     pub(super) address: SocketAddr,
@@ -21,9 +20,9 @@ pub(super) struct LocalFrontEnd {
 impl LocalFrontEnd {
     /// Starts a front end on `port`, or on any free port if that is 0 or in use.
     pub(super) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
-        let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
-        let address = free(port)
-            .or_else(|_| free(0))
+        let try_bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
+        let address = try_bind(port)
+            .or_else(|_| try_bind(0))
             .map_err(|error| Failure::new(format!("cannot start the front end: {error}")))?;
         Self::spawn(kind, address, files)
     }

@@ -98,14 +98,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
 
-    let own = if args.exec.is_none() {
+    let builtin_app = if args.exec.is_none() {
         Some(args.service.app()?)
     } else {
         None
     };
-    if let Some(app) = own {
+    if let Some(app) = builtin_app {
         (app.configure)(&mut config);
     }
+
     // The gateway only uses this port for UDP, so it's free for TCP.
     let front_end_port = ports.as_ref().map_or(0, |ports| ports.gateway().port());
     for warning in config.warnings() {
@@ -117,23 +118,27 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .clone()
         .unwrap_or_else(cluster_files::default_directory);
     let files = ClusterFiles::take(&directory)?;
-    let node = match &args.exec {
-        Some(other) => other.clone(),
+    let node_command = match &args.exec {
+        Some(command) => command.clone(),
         None => NodeCommand::Own(&args.service.app()?.name),
     };
-    let mut cluster = LocalCluster::start(config, ports, files, node)?;
+    let mut cluster = LocalCluster::start(config, ports, files, node_command)?;
     let Some(leader) = cluster.wait_ready(&events)? else {
         return Ok(stop(&mut cluster, &events));
     };
 
-    let start = |kind| LocalFrontEnd::start(kind, front_end_port, &cluster.files);
-    let mut front_end = own.and_then(|app| app.front_end).map(start).transpose()?;
+    let mut front_end = builtin_app
+        .and_then(|app| app.front_end)
+        .map(|kind| LocalFrontEnd::start(kind, front_end_port, &cluster.files))
+        .transpose()?;
     if let Some(front_end) = &mut front_end
         && !front_end.wait_ready(&events)?
     {
         return Ok(stop(&mut cluster, &events));
     }
-    let printed = say_in_background(ready_line(&cluster, leader, own, front_end.as_ref(), args))?;
+
+    let line = ready_line(&cluster, leader, builtin_app, front_end.as_ref(), args);
+    let printed = say_in_background(line)?;
 
     loop {
         match events.next() {
@@ -154,7 +159,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 {
                     tell(failure);
                 }
-                if report_dead(&mut cluster) == 0 {
+                let running_nodes = report_dead(&mut cluster);
+                if running_nodes == 0 {
                     return Err(all_dead(&cluster.config));
                 }
             }
@@ -232,17 +238,19 @@ fn say_in_background(line: String) -> Result<Receiver<()>, Failure> {
     Ok(printed)
 }
 
+/// Formats the line that announces the cluster, with its addresses and process ids. `builtin_app`
+/// is `None` with `--exec`.
 fn ready_line(
     cluster: &LocalCluster,
     leader: u16,
-    own: Option<&AnyApp>,
+    builtin_app: Option<&AnyApp>,
     front_end: Option<&LocalFrontEnd>,
     args: &Args,
 ) -> String {
     let config = cluster.files.config();
     let mode = cluster.config.mode.name();
     let service = cluster.ask(&[leader]).pop().map(|status| status.service);
-    let app = own
+    let app = builtin_app
         .map(|app| app.name.clone())
         .or(service)
         .unwrap_or_default();
@@ -262,7 +270,10 @@ fn ready_line(
             })
         };
         let front_end = front_end.map(|front_end| {
-        json!({ "pid": front_end.process.pid(), "address": front_end.address.to_string() })
+            json!({
+                "pid": front_end.process.pid(),
+                "address": front_end.address.to_string(),
+            })
         });
         return json!({
             "ready": true,
@@ -278,37 +289,38 @@ fn ready_line(
         .to_string();
     }
 
-    let node = |(&id, node): (&u16, &Process)| format!("n{id} {} pid {}", address(id), node.pid());
-    let mut nodes: Vec<_> = cluster.nodes.iter().map(node).collect();
+    let describe_node =
+        |(&id, node): (&u16, &Process)| format!("n{id} {} pid {}", address(id), node.pid());
+    let mut processes: Vec<_> = cluster.nodes.iter().map(describe_node).collect();
     if let (Some(process), Some(address)) = (&cluster.aggregator, cluster.config.aggregator()) {
-        nodes.push(format!("aggregator {address} pid {}", process.pid()));
+        processes.push(format!("aggregator {address} pid {}", process.pid()));
     }
     if let (Some(process), Some(gateway)) = (&cluster.gateway, &cluster.config.gateway) {
-        nodes.push(format!("gateway {} pid {}", gateway.address, process.pid()));
+        processes.push(format!("gateway {} pid {}", gateway.address, process.pid()));
     }
-
-    let option = match &args.dir {
-        Some(_) => format!(" --config {}", config.display()),
-        None => String::new(),
-    };
-    let try_this = own.map_or_else(|| "status".to_owned(), AnyApp::suggest);
-    let try_this = front_end.map_or_else(
-        || format!("{} {try_this}{option}", binary_name()),
-        LocalFrontEnd::client,
-    );
     if let Some(LocalFrontEnd {
         address, process, ..
     }) = front_end
     {
-        nodes.push(format!("front end {address} pid {}", process.pid()));
+        processes.push(format!("front end {address} pid {}", process.pid()));
     }
+
+    let config_option = match &args.dir {
+        Some(_) => format!(" --config {}", config.display()),
+        None => String::new(),
+    };
+    let arguments = builtin_app.map_or_else(|| "status".to_owned(), AnyApp::suggest);
+    let suggestion = match front_end {
+        Some(front_end) => front_end.client(),
+        None => format!("{} {arguments}{config_option}", binary_name()),
+    };
+
     format!(
-        "ready: {app} in mode {mode}, leader n{leader}; {}; try `{try_this}`, stop with Ctrl-C",
-        nodes.join(", ")
+        "ready: {app} in mode {mode}, leader n{leader}; {}; try `{suggestion}`, stop with Ctrl-C",
+        processes.join(", ")
     )
 }
 
-/// Restarts the aggregator or the gateway if it was killed.
 fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut killed = Vec::new();
     for (role, process) in cluster.processes() {

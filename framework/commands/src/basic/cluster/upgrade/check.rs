@@ -63,8 +63,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .ok_or_else(|| Failure::new(format!("{subject} does not record a service")))?;
 
     let apps = catalog().apps_named(args.app.as_deref());
-    let own = match AnyApp::first_to_load(apps, &config, NodeId(1), &mut state) {
-        Ok((_, own)) => own,
+    let build = match AnyApp::first_to_load(apps, &config, NodeId(1), &mut state) {
+        Ok((_, build)) => build,
         Err(error) => {
             if args.options.json {
                 say(json!({
@@ -79,10 +79,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
 
-    let name = own.name();
+    let name = build.name();
     let from = active.version();
-    let to = own.version();
-    let (keep_working, clients) = old_clients(&active, &own);
+    let to = build.version();
+    let (old_clients_work, clients_note) = old_clients(&active, &build);
     let mut lines = vec![format!(
         "this binary is compatible with {subject}: it has version {to} of {name}"
     )];
@@ -92,14 +92,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         lines.push(format!(
             "the version changes from {from} to {to} when all members run this binary"
         ));
-        lines.push(clients);
+        lines.push(clients_note);
     }
 
-    let format_changes = own.format() != active.format();
+    let format_changes = build.format() != active.format();
     if format_changes {
         lines.push(format!(
             "{} replaces {} when all members run this binary",
-            own.format(),
+            build.format(),
             active.format()
         ));
     }
@@ -114,9 +114,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         lines.push("the migration was not tested; use --backup PATH to test it".to_owned());
     }
 
-    let doubt = own.default_warning(&active);
-    if let Some(doubt) = &doubt {
-        lines.push(format!("warning: {doubt}"));
+    let warning = build.default_warning(&active);
+    if let Some(warning) = &warning {
+        lines.push(format!("warning: {warning}"));
     }
 
     let json = json!({
@@ -126,15 +126,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         "build_version": to,
         "version_changes": from != to,
         "format_changes": format_changes,
-        "old_clients_work": keep_working,
-        "warning": doubt,
+        "old_clients_work": old_clients_work,
+        "warning": warning,
         "state_checked": args.backup.is_some(),
     });
     args.options.print(json, lines.join("\n"));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Loads the configuration and the latest backup at `path`.
 fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, StoredState), Failure> {
     if !path.exists() {
         return Err(Failure::usage(format!(
@@ -148,8 +147,9 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
         None => ClusterConfig::default(),
     };
 
-    let all = Backup::list(&files(), path).map_err(Failure::new)?;
-    let backup = restore::choose(&all, true)?;
+    let backups = Backup::list(&files(), path).map_err(Failure::new)?;
+    let any_timeline = true;
+    let backup = restore::choose(&backups, any_timeline)?;
     let store = FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new)?;
     let state = StoredState::of_backup(store).map_err(Failure::new)?;
     Ok((config, state))

@@ -147,13 +147,18 @@ fn to_text(overview: &Overview) -> String {
 
     let mut lines = Vec::from_iter(version(newest(overview)));
     lines.push(table.to_string());
-    let failed =
-        nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
-    lines.extend(failed.map(|(node, _)| format!("{node} {UPGRADE_FAILED}")));
+    for (node, status) in nodes(overview) {
+        if status.is_some_and(StatusReport::has_upgrade_failed) {
+            lines.push(format!("{node} {UPGRADE_FAILED}"));
+        }
+    }
 
-    if newest(overview).is_some_and(|newest| newest.version_since > 0) {
-        let behind = nodes(overview).filter(|(_, status)| !has_left_previous(overview, *status));
-        let behind: Vec<String> = behind.map(|(node, _)| node.to_string()).collect();
+    let has_upgraded = newest(overview).is_some_and(|newest| newest.version_since > 0);
+    if has_upgraded {
+        let behind: Vec<String> = nodes(overview)
+            .filter(|(_, status)| !has_left_previous(overview, *status))
+            .map(|(node, _)| node.to_string())
+            .collect();
         lines.push(if behind.is_empty() {
             "all members restart from a snapshot of this version, so the next binary can drop the \
              previous one"
@@ -180,6 +185,7 @@ fn to_json(overview: &Overview) -> Value {
             "needs_previous_version": !has_left_previous(overview, status),
         })
     };
+
     let newest = newest(overview);
     let needs_previous = !nodes(overview).all(|(_, status)| has_left_previous(overview, status));
     json!({
