@@ -18,7 +18,6 @@ use crate::history::written_at;
 #[derive(Debug)]
 pub struct Archive {
     files: Files,
-    /// Sorted by the time of their newest files.
     histories: Vec<History>,
     unreadable: Vec<StorageError>,
 }
@@ -33,7 +32,7 @@ impl Archive {
             let path = directory.join(&name);
             if name.ends_with(SNAPSHOT_SUFFIX) {
                 match Backup::list(files, &path) {
-                    Ok(found) => bases.extend(found),
+                    Ok(backups) => bases.extend(backups),
                     Err(error) => unreadable.push(error),
                 }
             } else if let Ok(cluster) = u64::from_str_radix(&name, 16)
@@ -44,10 +43,9 @@ impl Archive {
         }
         clusters.extend(bases.iter().map(|base| base.cluster.0));
 
-        let list = |cluster| History::list(files, directory, ClusterId(cluster), &bases);
         let mut histories = clusters
             .into_iter()
-            .map(list)
+            .map(|cluster| History::list(files, directory, ClusterId(cluster), &bases))
             .collect::<Result<Vec<_>, _>>()?;
         histories.retain(|history| history.last() > 0);
         histories.sort_by_cached_key(History::newest_time);
@@ -79,8 +77,9 @@ impl Archive {
     /// Deletes the files not needed to recover to `cutoff` or later. The caller must hold the
     /// directory lock.
     ///
-    /// Another cluster's newest base is kept until the `current` cluster has a base older than
-    /// `cutoff`. An idle cluster writes no files, so their age doesn't say when it was retired.
+    /// A retired cluster's files are removed entirely only once the `current` cluster has a base
+    /// older than `cutoff`. An idle cluster writes no files, so their age alone doesn't say when it
+    /// was retired.
     pub fn prune(&self, cutoff: UnixTime, current: Option<ClusterId>) -> Result<(), StorageError> {
         let is_old = |base: &Backup| written_at(base).is_some_and(|written| written <= cutoff);
         let successor = current.and_then(|current| self.history(current));

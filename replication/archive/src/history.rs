@@ -44,14 +44,12 @@ pub struct History {
     files: Files,
     cluster: ClusterId,
     directory: PathBuf,
-    /// Sorted by index.
     bases: Vec<Backup>,
     /// Sorted by first index. May overlap, e.g. after merging the output of two archivers.
     segments: Vec<SegmentFile>,
 }
 
 impl History {
-    /// Lists the segments of `cluster`, and picks its own out of `bases`.
     pub(crate) fn list(
         files: &Files,
         archive: &Path,
@@ -95,9 +93,8 @@ impl History {
     /// The highest index in any file, even after a gap, or 0 if there are no files.
     pub fn last(&self) -> LogIndex {
         let newest_base = self.bases.last().map_or(0, |base| base.info.index);
-        self.last_segment()
-            .map_or(0, |segment| segment.last)
-            .max(newest_base)
+        let newest_segment = self.last_segment().map_or(0, |segment| segment.last);
+        newest_segment.max(newest_base)
     }
 
     /// Returns the recoverable ranges, oldest first. Relies on file names, so it won't detect
@@ -112,8 +109,10 @@ impl History {
 
             let last = self.reach(first);
             let until = self.time_of_segment_end(last);
-            let from =
-                written_at(base).map(|written| until.map_or(written, |until| written.min(until)));
+            let from = match (written_at(base), until) {
+                (Some(written), Some(until)) => Some(written.min(until)),
+                (written, _) => written,
+            };
             ranges.push(Range {
                 first,
                 last,
@@ -124,10 +123,8 @@ impl History {
         ranges
     }
 
-    /// Returns the newest base from which a replay reaches `target`.
-    ///
-    /// # Errors
-    /// The archive does not cover the target, or the target is ambiguous.
+    /// Returns the newest base from which a replay reaches `target`. Fails if the archive doesn't
+    /// cover the target, or the target is ambiguous.
     pub fn base_for(&self, target: Target) -> Result<&Backup, ArchiveError> {
         let candidates = match target {
             Target::Entry(index) if index > self.last() => return Err(self.after_end()),
@@ -148,12 +145,13 @@ impl History {
 
         // After a gap, entries are fetched while the base is being taken, so the base may fall
         // among the candidates. Only a replay can tell whether it precedes the target time.
-        let within = self
-            .bases
+        self.bases
             .iter()
-            .find(|base| candidates.contains(&base.info.index));
-        within
-            .ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
+            .find(|base| candidates.contains(&base.info.index))
+            .ok_or_else(|| match reached {
+                Some(reached) => self.gap_after(reached),
+                None => ArchiveError::NoBase,
+            })
     }
 
     /// Verifies the checksums and signatures of every file needed to replay to the last entry.
@@ -171,34 +169,32 @@ impl History {
         Ok(())
     }
 
-    /// Returns a possibly empty range that includes every entry within `times`.
-    ///
-    /// # Errors
-    /// A segment bounding the range is corrupt or not authentic.
+    /// Returns a possibly empty range that includes every entry within `times`. Fails if a segment
+    /// bounding the range is corrupt or not authentic.
     pub fn entries_during(
         &self,
         times: &RangeInclusive<UnixTime>,
         verifier: &dyn Verifier,
     ) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
-        let sides: Vec<_> = self
+        let orderings: Vec<_> = self
             .headers()
             .map(|(segment, header)| (segment, header.compare_with(times)))
             .collect();
-        let last_earlier = sides
+        let last_earlier = orderings
             .iter()
-            .take_while(|(_, side)| side.is_lt())
+            .take_while(|(_, ordering)| ordering.is_lt())
             .last()
             .map(|(segment, _)| *segment);
-        let first_later = sides
+        let first_later = orderings
             .iter()
             .rev()
-            .take_while(|(_, side)| side.is_gt())
+            .take_while(|(_, ordering)| ordering.is_gt())
             .last()
             .map(|(segment, _)| *segment);
 
         // Verify the bounds, so that a tampered header can't hide entries from an audit.
-        for limit in last_earlier.into_iter().chain(first_later) {
-            self.read(limit, verifier)?;
+        for bound in last_earlier.into_iter().chain(first_later) {
+            self.read(bound, verifier)?;
         }
 
         let first = last_earlier.map_or(1, |segment| segment.last + 1);
@@ -216,21 +212,21 @@ impl History {
 
     /// Builds the error for the gap between `index` and the next file.
     pub fn gap_after(&self, index: LogIndex) -> ArchiveError {
+        // The gap ends just before the next segment, or at the next base.
         let before_segments = self.segments.iter().map(|segment| segment.first - 1);
-        let bases = self.bases.iter().map(|base| base.info.index);
-        let last = before_segments
-            .chain(bases)
-            .filter(|last| *last > index)
+        let at_bases = self.bases.iter().map(|base| base.info.index);
+        let gap_end = before_segments
+            .chain(at_bases)
+            .filter(|end| *end > index)
             .min();
 
         ArchiveError::Gap {
             directory: self.directory.clone(),
             first: index + 1,
-            last: last.unwrap_or(index + 1),
+            last: gap_end.unwrap_or(index + 1),
         }
     }
 
-    /// Builds the error for a target that precedes the base at `index`.
     pub(crate) fn missing_before(&self, index: LogIndex) -> ArchiveError {
         let earlier = self.bases.iter().rfind(|base| base.info.index < index);
         let reached = earlier
@@ -277,7 +273,6 @@ impl History {
             .sum()
     }
 
-    /// Returns the last entry reachable from `index` without a gap.
     pub(crate) fn reach(&self, index: LogIndex) -> LogIndex {
         let mut reached = index;
         for segment in &self.segments {
@@ -307,7 +302,7 @@ impl History {
         Ok(())
     }
 
-    /// Deletes the files needed only to recover to a point before `index`.
+    /// Deletes the files needed only for points before `index`.
     pub(crate) fn remove_before(&self, index: LogIndex) -> Result<(), StorageError> {
         // Bases go first, so that a crash can't leave one without its entries.
         for base in self.bases.iter().filter(|base| base.info.index < index) {
@@ -320,7 +315,7 @@ impl History {
         Ok(())
     }
 
-    /// Returns a range containing the last entry at or before `time`.
+    /// Returns a range of indexes that contains the last entry at or before `time`.
     fn locate(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {
@@ -332,20 +327,18 @@ impl History {
             };
         };
 
+        // If the clock was set back, a later segment may cover the same time.
         match headers.find(|later| later.first > found.last && later.first_time() <= time) {
-            Some(again) => Err(ArchiveError::AmbiguousTime(again.first)),
+            Some(repeat) => Err(ArchiveError::AmbiguousTime(repeat.first)),
             None => Ok(found.first - 1..=found.last),
         }
     }
 
-    /// Iterates over the readable headers that match their file names.
     fn headers(&self) -> impl Iterator<Item = (&SegmentFile, Header)> {
-        let peeked = self
-            .segments
-            .iter()
-            .filter_map(|segment| Some((segment, segment.peek(&self.files)?)));
-        peeked.filter(|(segment, header)| {
-            header.first == segment.first && header.last == segment.last
+        self.segments.iter().filter_map(|segment| {
+            let header = segment.peek(&self.files)?;
+            let matches_name = header.first == segment.first && header.last == segment.last;
+            matches_name.then_some((segment, header))
         })
     }
 

@@ -1,8 +1,8 @@
 //! Continuous backup and point-in-time recovery.
 //!
-//! An *archive* is a directory of ordinary backups (*bases*) and *segments* holding the log entries
-//! that follow them. An [`Archiver`] writes it as a client of the cluster. A [`Replay`] turns a
-//! base and later entries into another ordinary backup, so restoring needs no special handling.
+//! An *archive* is a directory of ordinary backups (*bases*) and *segments* of later log entries.
+//! An [`Archiver`] writes it as a client of the cluster. A [`Replay`] turns a base and later
+//! entries into another ordinary backup.
 //!
 //! ```text
 //! DIR/INDEX-ID.snapshot          a base, with its label and signatures
@@ -11,8 +11,7 @@
 //!
 //! Files get these names only once complete and never change, so a live archive is safe to copy.
 //!
-//! The caller supplies the file system and transport, so the simulator runs the same code as the
-//! commands. See docs/internals/protocol/archive.md#archive-and-replay.
+//! See docs/internals/protocol/archive.md#archive-and-replay.
 
 #![forbid(unsafe_code)]
 

@@ -61,23 +61,17 @@ impl Observer for () {}
 pub struct Replay {
     applier: Applier,
     versions: Versions,
-    /// The base's metadata, with index, term and membership kept up to date.
     meta: SnapshotMeta,
     clock: LogClock,
-    /// The file containing the last executed entry.
     source: PathBuf,
     base_index: LogIndex,
     verified: Option<LogIndex>,
-    /// Table growth at the last checkpoint.
     saved_growth: u64,
 }
 
 impl Replay {
     /// Loads `backup`, opened from `path`, into a fresh `applier`. Without `tables`, all tables
     /// stay in memory.
-    ///
-    /// # Errors
-    /// The backup is damaged, or this build cannot load it.
     pub fn load(
         mut applier: Applier,
         versions: Versions,
@@ -164,10 +158,8 @@ impl Replay {
         self.applier
     }
 
-    /// Executes `history` up to `target`, checking every archived hash along the way.
-    ///
-    /// # Errors
-    /// The target cannot be reached, in which case the state must not be saved.
+    /// Executes `history` up to `target`, checking every archived hash along the way. After an
+    /// error, the state must not be saved.
     pub fn run(
         &mut self,
         history: &History,
@@ -181,7 +173,9 @@ impl Replay {
 
         let mut files = history.segments_after(self.index());
         while target != Target::Entry(self.index()) {
-            let Some(file) = files.next().filter(|file| file.first <= self.index() + 1) else {
+            let next_file = files.next().filter(|file| file.first <= self.index() + 1);
+            let Some(file) = next_file else {
+                // No segment continues from here, which is fine only at exactly the target time.
                 return match target {
                     _ if self.index() < history.last() => Err(history.gap_after(self.index())),
                     Target::Time(time) if Some(time) == self.time() => Ok(()),
@@ -199,6 +193,7 @@ impl Replay {
 
             self.execute_segment(&segment, target, observer)?;
             if self.index() < file.last {
+                // The target is inside this segment.
                 break;
             }
         }
@@ -208,8 +203,8 @@ impl Replay {
         if let Target::Time(time) = target
             && self.time().is_none()
         {
-            let oldest = history.ranges().first().and_then(|range| range.from);
-            if oldest.is_none_or(|from| time < from) {
+            let oldest_base_time = history.ranges().first().and_then(|range| range.from);
+            if oldest_base_time.is_none_or(|from| time < from) {
                 return Err(ArchiveError::NoBase);
             }
         }
@@ -224,6 +219,7 @@ impl Replay {
         saved
     }
 
+    /// Executes the remaining entries of `segment`, stopping early at `target`.
     fn execute_segment(
         &mut self,
         segment: &Segment,
@@ -241,16 +237,16 @@ impl Replay {
 
         let records = segment.records_from(self.index() + 1);
         let mut clock = self.clock;
-        let beyond_target = (self.index() + 1..)
+        let first_past_target = (self.index() + 1..)
             .zip(records)
             .position(|(index, record)| {
                 clock = clock.after(&record.entry, &record.body);
                 is_after(target, index, clock.now())
             });
+        let records = &records[..first_past_target.unwrap_or(records.len())];
 
-        let wanted = &records[..beyond_target.unwrap_or(records.len())];
-        for records in wanted.chunks(LOOK_AHEAD) {
-            self.execute_records(segment, records, observer)?;
+        for batch in records.chunks(LOOK_AHEAD) {
+            self.execute_records(segment, batch, observer)?;
             self.checkpoint_if_due()?;
             if observer.progress(self.index()).is_break() {
                 return Err(ArchiveError::Interrupted);
@@ -259,6 +255,7 @@ impl Replay {
         Ok(())
     }
 
+    /// Executes `records`, and compares the state with each hash that `segment` holds for them.
     fn execute_records(
         &mut self,
         segment: &Segment,
@@ -267,10 +264,10 @@ impl Replay {
     ) -> Result<(), ArchiveError> {
         let header = segment.header();
         let hash_at = |index| {
-            header
+            let found = header
                 .hashes
-                .binary_search_by_key(&index, ConfirmedHash::index)
-                .ok()
+                .binary_search_by_key(&index, ConfirmedHash::index);
+            found.ok().map(|position| header.hashes[position])
         };
 
         let mut queue = VecDeque::with_capacity(records.len());
@@ -297,7 +294,8 @@ impl Replay {
             self.applier.look_ahead(&queue);
             match queue.pop_front() {
                 Some(Work::Apply(mut committed)) => {
-                    if self.apply(&mut committed, observer)? {
+                    let is_complete = self.apply(&mut committed, observer)?;
+                    if is_complete {
                         self.meta.index = committed.index;
                         self.meta.term = segment.term_at(committed.index);
                     } else {
@@ -305,17 +303,15 @@ impl Replay {
                     }
                 }
                 Some(work) => {
-                    _ = self
-                        .applier
-                        .handle(work, &mut |_, _| {})
-                        .expect("only an entry halts the service")
+                    let result = self.applier.handle(work, &mut |_, _| {});
+                    _ = result.expect("only an entry halts the service");
                 }
                 None => return Ok(()),
             }
 
             if let Some(digest) = self.applier.take_digest() {
                 self.check_tables()?;
-                let archived = hash_at(digest.index).map(|position| header.hashes[position]);
+                let archived = hash_at(digest.index);
                 if !archived.is_some_and(|hash| hash.matches(digest, self.versions.version())) {
                     return Err(ArchiveError::HashMismatch {
                         path: self.source.clone(),
@@ -327,7 +323,7 @@ impl Replay {
         }
     }
 
-    /// Executes the next operations of an entry, and returns whether it is complete.
+    /// Executes the next operations of an entry, and returns whether the entry is complete.
     fn apply(
         &mut self,
         committed: &mut Committed,
@@ -400,7 +396,7 @@ impl Replay {
             known_in: self.meta.known_in.max(self.meta.term),
             log_time: self.clock.log_time(),
             settings: self.applier.settings().clone(),
-            // A restore drops them anyway.
+            // A restore drops the sessionless requests anyway.
             sessionless: Vec::new(),
             membership: self.meta.membership.clone(),
             ..self.meta

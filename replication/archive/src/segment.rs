@@ -19,7 +19,7 @@ use hovercraft_core::admin::ConfirmedHash;
 use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::clock::LogClock;
-use hovercraft_core::storage::{StorageError, StoredRecord, io_error_at};
+use hovercraft_core::storage::{StoredRecord, io_error_at};
 use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
 use hovercraft_storage::Safety;
 use hovercraft_storage::directory::create_directory;
@@ -32,7 +32,6 @@ const MAGIC: &[u8; 8] = b"hcraftlg";
 const VERSION: u16 = 1;
 const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
 const SUFFIX: &str = ".log";
-/// Temporary name of the segment being written.
 const UNFINISHED: &str = ".part";
 
 /// Soft limit on a segment's records; the last one may overshoot it.
@@ -48,7 +47,6 @@ pub(crate) struct Header {
     pub(crate) first: LogIndex,
     #[prost(uint64, tag = "3")]
     pub(crate) last: LogIndex,
-    /// Term of the entry before `first`.
     #[prost(uint64, tag = "4")]
     pub(crate) previous_term: Term,
     /// Time of the first entry. Times never decrease within a segment.
@@ -59,17 +57,14 @@ pub(crate) struct Header {
     /// The clock after the last entry.
     #[prost(message, required, tag = "6")]
     pub(crate) clock: LogClock,
-    /// State hashes for some of the entries, in log order.
     #[prost(message, repeated, tag = "7")]
     pub(crate) hashes: Vec<ConfirmedHash>,
-    /// See [`LogStatus::skips`](hovercraft_core::admin::LogStatus::skips).
     #[prost(btree_map = "uint64, uint64", tag = "8")]
     pub(crate) skips: BTreeMap<LogIndex, u64>,
-    /// Client keys revoked as of this segment.
     #[prost(fixed32, repeated, tag = "9")]
     pub(crate) revoked: Vec<u32>,
-    /// Times before this index may be too late, because the archiver didn't know the clock offset
-    /// back then. The offset grows whenever the cluster is down.
+    /// Times before this index are estimates that may be too late. The archiver only knew the
+    /// current clock offset, which grows whenever the cluster is down.
     #[prost(uint64, tag = "10")]
     pub(crate) exact_from: LogIndex,
 }
@@ -83,7 +78,8 @@ impl Header {
         self.clock.now()
     }
 
-    /// Returns `Equal` unless all entries are known to be on one side of `times`.
+    /// Returns whether all entries are before (`Less`) or after (`Greater`) `times`, or else
+    /// `Equal`.
     pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
         if self.last_time() < *times.start() {
             Ordering::Less
@@ -118,7 +114,6 @@ impl SegmentFile {
         Some(file)
     }
 
-    /// Atomically writes a segment, creating `directory` if needed.
     pub(crate) fn write(
         files: &Files,
         directory: &Path,
@@ -155,7 +150,6 @@ impl SegmentFile {
         Ok(files.sync_directory(directory)?)
     }
 
-    /// Reads the header without verifying it.
     pub(crate) fn peek(&self, files: &Files) -> Option<Header> {
         let file = files.open(&self.path, Access::Read).ok()?;
         let mut prefix = [0; PREFIX_LEN];
@@ -166,7 +160,6 @@ impl SegmentFile {
         Header::decode(&header[..]).ok()
     }
 
-    /// File size, or 0 on error.
     pub(crate) fn len(&self, files: &Files) -> u64 {
         files
             .open(&self.path, Access::Read)
@@ -174,7 +167,6 @@ impl SegmentFile {
             .unwrap_or(0)
     }
 
-    /// Reads and verifies the whole segment.
     pub(crate) fn read(
         &self,
         files: &Files,
@@ -184,6 +176,7 @@ impl SegmentFile {
         let read = || {
             let file = files.open(&self.path, Access::Read)?;
             // An oversized file gets cut off and fails its checksum.
+
             let mut bytes = vec![0; file.size()?.min(FILE_LEN_MAX as u64) as usize];
             file.read_exact_at(&mut bytes, 0)?;
             io::Result::Ok(Bytes::from(bytes))
@@ -192,6 +185,7 @@ impl SegmentFile {
         self.parse(&bytes, cluster, verifier)
     }
 
+    /// Parses a segment file, verifying its checksum, signature, cluster and entry range.
     pub(crate) fn parse(
         &self,
         bytes: &Bytes,
@@ -211,9 +205,8 @@ impl SegmentFile {
             return Err(ArchiveError::Unsigned(self.path.clone()));
         }
 
-        let header = contents
-            .get(PREFIX_LEN..PREFIX_LEN + header_len)
-            .ok_or_else(truncated)?;
+        let header_end = PREFIX_LEN + header_len;
+        let header = contents.get(PREFIX_LEN..header_end).ok_or_else(truncated)?;
         let header =
             Header::decode(header).map_err(|_| self.damaged("its header cannot be decoded"))?;
         if header.cluster != cluster.0 {
@@ -229,12 +222,13 @@ impl SegmentFile {
             )));
         }
 
-        let mut rest = bytes.slice(PREFIX_LEN + header_len..contents.len());
+        let mut rest = bytes.slice(header_end..contents.len());
         let mut records = Vec::new();
         for index in self.first..=self.last {
-            let record = StoredRecord::parse(&mut rest).ok_or_else(truncated)?;
-            let invalid = |error: StorageError| self.damaged(error.detail());
-            records.push(LogRecord::from_stored(Instant::ZERO, index, record).map_err(invalid)?);
+            let stored = StoredRecord::parse(&mut rest).ok_or_else(truncated)?;
+            let record = LogRecord::from_stored(Instant::ZERO, index, stored)
+                .map_err(|error| self.damaged(error.detail()))?;
+            records.push(record);
         }
         if rest.has_remaining() {
             return Err(self.damaged("it has data after its last entry"));
@@ -267,7 +261,6 @@ impl SegmentFile {
     }
 }
 
-/// A verified segment.
 #[derive(Debug)]
 pub(crate) struct Segment {
     path: PathBuf,
@@ -284,14 +277,14 @@ impl Segment {
         &self.header
     }
 
-    /// `index` must not precede the segment.
+    /// Returns the records from `index` on, which must not precede the segment.
     pub(crate) fn records_from(&self, index: LogIndex) -> &[LogRecord] {
         self.records
             .get((index - self.header.first) as usize..)
             .unwrap_or_default()
     }
 
-    /// Also works for the entry just before the segment.
+    /// Returns the term at `index`, which may also be the entry just before the segment.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
         if index < self.header.first {
             self.header.previous_term
@@ -300,7 +293,7 @@ impl Segment {
         }
     }
 
-    /// Checks that the shared entries match. `later` must not start before `self`.
+    /// Checks that the entries shared with a `later` segment match.
     pub(crate) fn check_overlap(&self, later: &Self) -> Result<(), ArchiveError> {
         let first = later.header.first;
         let mut shared = self.records_from(first).iter().zip(&later.records);

@@ -56,9 +56,8 @@ impl Staging {
         &mut self.store
     }
 
-    /// Labels and signs the snapshot, then moves it to the destination.
-    ///
-    /// Overwrites an existing copy, since an archiver only retakes a snapshot if that is unusable.
+    /// Labels and signs the snapshot, then moves it to the destination, replacing any existing copy
+    /// because that one may be unusable.
     pub fn publish(
         mut self,
         info: &SnapshotInfo,
@@ -66,8 +65,8 @@ impl Staging {
         signer: &dyn Signer,
     ) -> Result<Backup, ArchiveError> {
         let files = &self.files;
-        let snapshot = file_name(info);
-        let staged = self.path.join(&snapshot);
+        let snapshot_name = file_name(info);
+        let staged = self.path.join(&snapshot_name);
 
         let service = self
             .store
@@ -79,24 +78,22 @@ impl Staging {
         signer.sign_backup(&self.path, info)?;
 
         for name in &names_in(files, &self.path)? {
-            if *name != snapshot {
+            if *name != snapshot_name {
                 self.move_out(name)?;
             }
         }
         files.sync_directory(&self.destination)?;
-        self.move_out(&snapshot)?;
+        self.move_out(&snapshot_name)?;
         files.sync_directory(&self.destination)?;
 
         remove_file(files, &self.path)?;
-        Ok(Backup::open(files, &self.destination.join(snapshot))?)
+        Ok(Backup::open(files, &self.destination.join(snapshot_name))?)
     }
 
-    /// Like [`publish`](Self::publish), for an archive base.
+    /// Like [`publish`](Self::publish), but rejects the snapshot that a cluster was restored from.
     ///
-    /// # Errors
-    /// Also rejects the snapshot that a cluster was restored from. It carries only half of the new
-    /// cluster id, so no entries would follow it and pruning would mistake it for the current
-    /// cluster.
+    /// That snapshot has only half of the new cluster id, so no entries would follow it, and
+    /// pruning would mistake it for the current cluster.
     pub fn publish_base(
         mut self,
         info: &SnapshotInfo,

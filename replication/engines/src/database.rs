@@ -20,7 +20,6 @@ use sled::{Config, Db};
 
 pub(super) const LOG_FILE: &str = "db";
 
-/// Attempts to open a locked database, `OPEN_PAUSE` apart.
 const OPEN_ATTEMPTS_MAX: u32 = 500;
 const OPEN_PAUSE: Duration = Duration::from_millis(10);
 
@@ -118,21 +117,25 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
 fn remove_unfinished(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
-        if file.extension().is_some_and(|end| end == "generating") {
+        if file
+            .extension()
+            .is_some_and(|extension| extension == "generating")
+        {
             fs::remove_file(file)?;
         }
     }
     Ok(())
 }
 
-/// Retries while locked, because the threads of a just-dropped instance may still hold the lock.
+/// Opens sled, retrying while it is locked: the threads of a just-dropped instance may still hold
+/// the lock.
 fn open_database(path: &Path) -> Result<Db, StorageError> {
     let config = Config::new()
         .path(path)
         .flush_every_ms(None)
         .cache_capacity(1 << 20);
 
-    let mut attempts = OPEN_ATTEMPTS_MAX;
+    let mut attempts_left = OPEN_ATTEMPTS_MAX;
     loop {
         // sled panics on some files that it cannot parse.
         let Ok(opened) = catch_unwind(AssertUnwindSafe(|| config.open())) else {
@@ -140,8 +143,8 @@ fn open_database(path: &Path) -> Result<Db, StorageError> {
         };
         match opened {
             Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
-                attempts -= 1;
-                if attempts == 0 {
+                attempts_left -= 1;
+                if attempts_left == 0 {
                     return Err(StorageError::InUse(path.to_owned()));
                 }
                 thread::park_timeout(OPEN_PAUSE);

@@ -1,6 +1,4 @@
 //! Storage engines for a durable node: sled for the manifest and an LSM tree for tables.
-//!
-//! The runtime only sees them as [`Engines`]. The `hovercraft` crate calls [`install`] at startup.
 
 mod database;
 mod tables;

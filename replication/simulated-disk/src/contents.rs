@@ -15,15 +15,11 @@ const SECTOR: usize = 512;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
-    /// The page cache, which readers see.
     cached: Vec<u8>,
     /// Never longer than `cached`.
     durable: Vec<u8>,
-    /// Pages that the next sync writes.
     dirty: BTreeSet<usize>,
-    /// Masks of the live bit flips, by offset.
     flipped: BTreeMap<usize, u8>,
-    /// Unreadable pages.
     bad: BTreeSet<usize>,
 }
 
@@ -51,8 +47,9 @@ impl Contents {
         self.flipped.retain(|offset, _| !(at..end).contains(offset));
         for page in at / PAGE..end.div_ceil(PAGE) {
             // The OS may write a page back at any time, so any version of it may survive.
-            if !self.dirty.insert(page) && rng.random_ratio(1, 8) {
-                self.write_back(page * PAGE..(page + 1) * PAGE);
+            let was_dirty = !self.dirty.insert(page);
+            if was_dirty && rng.random_ratio(1, 8) {
+                self.write_back(page_range(page));
             }
         }
 
@@ -63,7 +60,7 @@ impl Contents {
     pub(super) fn sync(&mut self) {
         self.durable.resize(self.cached.len(), 0);
         while let Some(page) = self.dirty.pop_first() {
-            self.write_back(page * PAGE..(page + 1) * PAGE);
+            self.write_back(page_range(page));
         }
     }
 
@@ -84,6 +81,7 @@ impl Contents {
         }
     }
 
+    /// Discards the cache. With [`Loss::Random`], some of the dirty sectors are persisted first.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
         let dirty = std::mem::take(&mut self.dirty);
         if loss == Loss::Random && !dirty.is_empty() {
@@ -92,11 +90,11 @@ impl Contents {
                 self.durable.resize(self.cached.len(), 0);
             }
 
-            let share = [0.0, 0.5, 0.5, 0.9, 1.0][rng.random_range(0..5)];
+            let survival_rate = [0.0, 0.5, 0.5, 0.9, 1.0][rng.random_range(0..5)];
             for page in dirty {
-                for at in (page * PAGE..(page + 1) * PAGE).step_by(SECTOR) {
-                    if rng.random_bool(share) {
-                        self.write_back(at..at + SECTOR);
+                for offset in page_range(page).step_by(SECTOR) {
+                    if rng.random_bool(survival_rate) {
+                        self.write_back(offset..offset + SECTOR);
                     }
                 }
             }
@@ -109,7 +107,7 @@ impl Contents {
             return false;
         }
 
-        self.write_back(at - at % PAGE..(at + 1).next_multiple_of(PAGE));
+        self.write_back(page_range(at / PAGE));
         self.flipped.insert(at, mask);
         self.cached[at] ^= mask;
         self.durable[at] ^= mask;
@@ -140,7 +138,10 @@ impl Contents {
     }
 }
 
-/// The contents of a simulated database.
+fn page_range(page: usize) -> Range<usize> {
+    page * PAGE..(page + 1) * PAGE
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Values {
     durable: BTreeMap<String, Vec<u8>>,

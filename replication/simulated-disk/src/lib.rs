@@ -14,8 +14,7 @@
 //! A [`Trap`] can fire between any two changes, or in the middle of a write. A background job runs
 //! when awaited, before a random change, or on request.
 //!
-//! This is a crate rather than a feature of `hovercraft-storage` because enabling a feature would
-//! rebuild everything above it.
+//! This is a crate because a feature of `hovercraft-storage` would rebuild everything above it.
 
 #![forbid(unsafe_code)]
 
@@ -59,14 +58,15 @@ impl SimulatedDisk {
         Self(self.0.lock().copy(seed))
     }
 
-    /// Runs `work`, taking a [copy](Self::copy) after `changes` changes if it makes more than that.
+    /// Runs `work`, and also returns a [copy](Self::copy) of the disk from after its first
+    /// `changes` changes, unless it made no more than that.
     pub fn copy_during<T>(
         &self,
         changes: u32,
         seed: u64,
         work: impl FnOnce() -> T,
     ) -> (T, Option<Self>) {
-        self.0.lock().watch(changes);
+        self.0.lock().schedule_copy(changes);
         let result = work();
         (result, self.0.lock().take_watched(seed).map(Self))
     }
@@ -117,12 +117,12 @@ impl SimulatedDisk {
     }
 
     /// Sizes of the files whose names match `wanted`.
-    pub fn sizes(&self, wanted: impl Fn(&str) -> bool) -> Vec<u64> {
+    pub fn sizes(&self, name_matches: impl Fn(&str) -> bool) -> Vec<u64> {
         self.0
             .lock()
             .tree()
             .sizes()
-            .filter(|(name, _)| wanted(name))
+            .filter(|(name, _)| name_matches(name))
             .map(|(_, len)| len)
             .collect()
     }

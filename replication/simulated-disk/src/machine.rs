@@ -24,7 +24,7 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Like `lock`, but sometimes runs a background job first.
+    /// Locks the machine, sometimes running a background job first.
     pub(super) fn lock_for_change(&self) -> MutexGuard<'_, Machine> {
         let mut machine = self.lock();
         if machine.jobs.is_empty() || machine.is_in_job || !machine.rng.random_ratio(1, 6) {
@@ -44,7 +44,7 @@ impl Shared {
         })
     }
 
-    /// Returns `false` if the queue was empty.
+    /// Returns `false` if there was none.
     pub(super) fn run_next_job(&self) -> bool {
         let Some(job) = self.lock().jobs.pop_front() else {
             return false;
@@ -92,23 +92,17 @@ impl Background for Spawned {
     }
 }
 
-/// Determines which faults apply to an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
-    /// A new file or directory, or a write that needs a new page.
     Allocate,
-    /// A write to existing pages.
     Overwrite,
     SyncFile,
-    /// A rename, removal, or directory or database sync.
     Other,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Capacity {
-    /// The reported disk size.
     size: u64,
-    /// How much of it files may use.
     usable: u64,
 }
 
@@ -119,13 +113,11 @@ pub(super) struct Machine {
     fault: Option<Fault>,
     capacity: Option<Capacity>,
     trap: Option<(Trap, u32)>,
-    /// Changes left until the tree is copied into `watched`.
-    watch: Option<u32>,
+    changes_until_copy: Option<u32>,
     watched: Option<Tree>,
     process: u64,
     has_crashed: bool,
-    /// Handle counts.
-    open: BTreeMap<Inode, usize>,
+    handle_counts: BTreeMap<Inode, usize>,
     locks: BTreeMap<Inode, Weak<()>>,
     /// Weak, because a job holds a handle to the machine.
     jobs: VecDeque<Weak<Job>>,
@@ -141,11 +133,11 @@ impl Machine {
             fault: None,
             capacity: None,
             trap: None,
-            watch: None,
+            changes_until_copy: None,
             watched: None,
             process: 0,
             has_crashed: false,
-            open: BTreeMap::new(),
+            handle_counts: BTreeMap::new(),
             locks: BTreeMap::new(),
             jobs: VecDeque::new(),
             is_in_job: false,
@@ -156,13 +148,13 @@ impl Machine {
         Self::share(self.tree.clone(), seed)
     }
 
-    pub(super) fn watch(&mut self, changes: u32) {
-        self.watch = Some(changes);
+    pub(super) fn schedule_copy(&mut self, changes: u32) {
+        self.changes_until_copy = Some(changes);
         self.watched = None;
     }
 
     pub(super) fn take_watched(&mut self, seed: u64) -> Option<Shared> {
-        self.watch = None;
+        self.changes_until_copy = None;
         self.watched.take().map(|tree| Self::share(tree, seed))
     }
 
@@ -207,7 +199,7 @@ impl Machine {
         self.process += 1;
         self.has_crashed = false;
         self.trap = None;
-        self.open.clear();
+        self.handle_counts.clear();
         self.locks.clear();
         self.jobs.clear();
     }
@@ -225,18 +217,18 @@ impl Machine {
         }
     }
 
-    /// Fails if a trap or fault hits this change.
+    /// Counts a change towards the pending copy and trap, and fails if a trap or fault hits it.
     pub(super) fn admit(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
 
-        if self.watch == Some(0) {
+        if self.changes_until_copy == Some(0) {
             self.watched = Some(self.tree.clone());
         }
-        self.watch = self.watch.and_then(|left| left.checked_sub(1));
+        self.changes_until_copy = self.changes_until_copy.and_then(|left| left.checked_sub(1));
 
-        let broken = || Err(io::Error::other("simulated I/O error"));
+        let simulated_error = || Err(io::Error::other("simulated I/O error"));
         match &mut self.trap {
-            Some((_, left @ 1..)) => *left -= 1,
+            Some((_, changes_left @ 1..)) => *changes_left -= 1,
             Some((Trap::FailedSync, _)) if change != Change::SyncFile => {}
             Some((trap, _)) => {
                 let trap = *trap;
@@ -245,14 +237,14 @@ impl Machine {
                 return if trap == Trap::NoSpace {
                     no_space()
                 } else {
-                    broken()
+                    simulated_error()
                 };
             }
             None => {}
         }
 
         match (self.fault, change) {
-            (Some(Fault::Broken), _) => broken(),
+            (Some(Fault::Broken), _) => simulated_error(),
             (Some(_), Change::Allocate) | (Some(Fault::FullForAllWrites), Change::Overwrite) => {
                 no_space()
             }
@@ -260,7 +252,7 @@ impl Machine {
         }
     }
 
-    /// A failed write leaves a prefix that ends on a page boundary.
+    /// Writes `bytes` to a file. A failed write is torn at a random page boundary.
     pub(super) fn write(
         &mut self,
         process: u64,
@@ -277,65 +269,66 @@ impl Machine {
             Change::Overwrite
         };
 
-        let mut admitted = self.admit(process, change);
-        if change == Change::Allocate
+        let mut result = self.admit(process, change);
+        let exceeds_capacity = change == Change::Allocate
             && self
                 .space()
-                .is_some_and(|space| space.available < end - len)
-        {
-            admitted = admitted.and(no_space());
+                .is_some_and(|space| space.available < end - len);
+        if exceeds_capacity {
+            result = result.and(no_space());
         }
 
-        let until = if admitted.is_ok() {
+        let written_end = if result.is_ok() {
             end
         } else {
-            (self.rng.random_range(at..=end) / PAGE * PAGE).max(at)
+            let page_boundary = self.rng.random_range(at..=end) / PAGE * PAGE;
+            page_boundary.max(at)
         };
-        let written = &bytes[..(until - at) as usize];
+        let written = &bytes[..(written_end - at) as usize];
         self.tree
             .contents(inode)?
             .write(written, at as usize, &mut self.rng);
-        admitted
+        result
     }
 
     pub(super) fn sync_file(&mut self, process: u64, inode: Inode) -> io::Result<()> {
         self.check_alive(process)?;
-        let admitted = self.admit(process, Change::SyncFile);
+        let result = self.admit(process, Change::SyncFile);
         let contents = self.tree.contents(inode)?;
-        if admitted.is_ok() {
+        if result.is_ok() {
             contents.sync();
         } else if !self.has_crashed {
             contents.fail_sync(&mut self.rng);
         }
-        admitted
+        result
     }
 
-    /// Returns a lock guard, or `None` if already locked.
     pub(super) fn lock_directory(&mut self, inode: Inode) -> Option<Arc<()>> {
-        let held = self.locks.entry(inode).or_default();
-        if held.strong_count() > 0 {
+        let holder = self.locks.entry(inode).or_default();
+        if holder.strong_count() > 0 {
             return None;
         }
 
         let lock = Arc::new(());
-        *held = Arc::downgrade(&lock);
+        *holder = Arc::downgrade(&lock);
         Some(lock)
     }
 
-    pub(super) fn open(&mut self, inode: Inode) {
-        *self.open.entry(inode).or_default() += 1;
+    pub(super) fn open_handle(&mut self, inode: Inode) {
+        *self.handle_counts.entry(inode).or_default() += 1;
     }
 
-    pub(super) fn close(&mut self, process: u64, inode: Inode) {
+    pub(super) fn close_handle(&mut self, process: u64, inode: Inode) {
         if process == self.process {
-            self.open.entry(inode).and_modify(|count| *count -= 1);
-            self.open.retain(|_, count| *count > 0);
+            self.handle_counts
+                .entry(inode)
+                .and_modify(|count| *count -= 1);
+            self.handle_counts.retain(|_, count| *count > 0);
         }
     }
 
-    /// Drops unreachable files.
     pub(super) fn free(&mut self) {
-        self.tree.free(&self.open);
+        self.tree.free(&self.handle_counts);
     }
 }
 

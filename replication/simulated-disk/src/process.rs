@@ -39,11 +39,11 @@ impl Process {
     fn change<T>(
         &self,
         change: Change,
-        make: impl FnOnce(&mut Machine) -> io::Result<T>,
+        apply: impl FnOnce(&mut Machine) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut machine = self.shared.lock_for_change();
         machine.admit(self.number, change)?;
-        make(&mut machine)
+        apply(&mut machine)
     }
 
     fn find(&self, path: &Path) -> io::Result<Inode> {
@@ -61,7 +61,7 @@ impl Process {
     }
 
     fn handle(&self, inode: Inode) -> Handle {
-        self.shared.lock().open(inode);
+        self.shared.lock().open_handle(inode);
         Handle {
             process: self.clone(),
             inode,
@@ -126,7 +126,6 @@ impl FileSystem for Process {
         .map_err(io_error)
     }
 
-    /// A simulated machine has no other users.
     fn check_trusted(&self, _: &Path) -> Result<(), StorageError> {
         Ok(())
     }
@@ -170,7 +169,6 @@ impl FileSystem for Process {
     }
 }
 
-/// An open file or database.
 #[derive(Debug)]
 struct Handle {
     process: Process,
@@ -182,7 +180,7 @@ impl Drop for Handle {
         self.process
             .shared
             .lock()
-            .close(self.process.number, self.inode);
+            .close_handle(self.process.number, self.inode);
     }
 }
 
@@ -192,14 +190,14 @@ impl File for Handle {
             .read(|machine| Ok(machine.tree().contents(self.inode)?.bytes().len() as u64))
     }
 
-    fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()> {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.process.read(|machine| {
             let contents = machine.tree().contents(self.inode)?;
-            if !contents.is_readable(at as usize..at as usize + to.len()) {
+            if !contents.is_readable(offset as usize..offset as usize + buffer.len()) {
                 return Err(io::Error::other("a bad sector"));
             }
-            let rest = contents.bytes().get(at as usize..).unwrap_or_default();
-            to.copy_from_slice(rest.get(..to.len()).ok_or(ErrorKind::UnexpectedEof)?);
+            let rest = contents.bytes().get(offset as usize..).unwrap_or_default();
+            buffer.copy_from_slice(rest.get(..buffer.len()).ok_or(ErrorKind::UnexpectedEof)?);
             Ok(())
         })
     }

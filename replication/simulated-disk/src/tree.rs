@@ -23,7 +23,6 @@ pub(super) enum Item {
     Database(Values),
 }
 
-/// A create, rename or remove.
 #[derive(Clone, Debug)]
 struct Change {
     inode: Inode,
@@ -32,7 +31,7 @@ struct Change {
 }
 
 impl Change {
-    /// A no-op if an earlier change that this one depends on was lost.
+    /// Applies the change to `names`, unless an earlier change that it depends on was lost.
     fn apply(&self, names: &mut BTreeMap<Name, Inode>) {
         if let Some(from) = &self.from {
             if names.get(from) != Some(&self.inode) {
@@ -71,7 +70,6 @@ impl Tree {
         }
     }
 
-    /// Relative paths start at the root.
     pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
         let mut inode = ROOT;
         for component in path.components() {
@@ -105,7 +103,6 @@ impl Tree {
         }
     }
 
-    /// Includes unlinked files.
     pub(super) fn all_contents(&mut self) -> impl Iterator<Item = &mut Contents> {
         self.items.values_mut().filter_map(|item| {
             if let Item::File(contents) = item {
@@ -135,7 +132,6 @@ impl Tree {
             .collect())
     }
 
-    /// Replaces any item of the same name.
     pub(super) fn create(&mut self, path: &Path, item: Item) -> io::Result<Inode> {
         let inode = self.next;
         let to = self.name(path)?;
@@ -164,22 +160,23 @@ impl Tree {
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         let directory = self.directory(path)?;
 
-        let mut needed = BTreeSet::new();
-        let (mut safe, rest): (Vec<Change>, Vec<Change>) =
+        // Walk backwards, so that each persisted change pulls in earlier ones to the same names.
+        let mut needed_names = BTreeSet::new();
+        let (mut persisted, pending): (Vec<Change>, Vec<Change>) =
             self.unsynced.drain(..).rev().partition(|change| {
-                let is_safe = change
+                let should_persist = change
                     .names()
-                    .any(|name| name.0 == directory || needed.contains(name));
-                if is_safe {
-                    needed.extend(change.names().cloned());
+                    .any(|name| name.0 == directory || needed_names.contains(name));
+                if should_persist {
+                    needed_names.extend(change.names().cloned());
                 }
-                is_safe
+                should_persist
             });
 
-        while let Some(change) = safe.pop() {
+        while let Some(change) = persisted.pop() {
             change.apply(&mut self.durable);
         }
-        self.unsynced.extend(rest.into_iter().rev());
+        self.unsynced.extend(pending.into_iter().rev());
         Ok(())
     }
 

@@ -44,20 +44,20 @@ impl Backup {
     /// Lists the backups at `path`, a snapshot file or a directory, in index order. Read-only.
     pub fn list(files: &Files, path: &Path) -> Result<Vec<Self>, StorageError> {
         let mut snapshot_store = FileSnapshotStore::inspect(files, path)?;
-        let mut all = Vec::new();
+        let mut backups = Vec::new();
         for info in snapshot_store.list() {
             let cluster = snapshot_store
                 .open(info.id)?
                 .and_then(|opened| cluster_of_snapshot(&opened.meta));
             let path = snapshot_store.path_of(&info);
-            all.push(Self {
+            backups.push(Self {
                 info,
                 cluster: cluster.unwrap_or(ClusterId::UNKNOWN),
                 label: read_label(files, &path)?,
                 path,
             });
         }
-        Ok(all)
+        Ok(backups)
     }
 
     /// Reads the backup in the snapshot file `path`.
@@ -94,13 +94,13 @@ impl Backup {
         };
 
         let path = label_path(&self.path);
-        let part = self.path.with_extension("label.part");
+        let temporary = self.path.with_extension("label.part");
         let write = || {
-            let file = files.open(&part, Access::Replace)?;
+            let file = files.open(&temporary, Access::Replace)?;
             let text = toml::to_string(&label).map_err(io::Error::other)?;
             file.write_all_at(text.as_bytes(), 0)?;
             file.sync_all()?;
-            files.rename(&part, &path)
+            files.rename(&temporary, &path)
         };
         write().map_err(io_error)?;
         files.sync_directory(parent(&path))?;
@@ -141,35 +141,33 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     let path = label_path(snapshot);
     let mut bytes = Vec::new();
     files.check_trusted(&path)?;
-    let read = files.open(&path, Access::Read).and_then(|file| {
+    let result = files.open(&path, Access::Read).and_then(|file| {
         bytes.resize(file.size()?.min(LABEL_LEN_MAX) as usize, 0);
         file.read_exact_at(&mut bytes, 0)
     });
-
-    match read {
+    match result {
+        Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(io_error)?,
-    };
+        Err(error) => return Err(io_error(error)),
+    }
 
     let label = std::str::from_utf8(&bytes)
         .ok()
-        .and_then(|text| toml::from_str(text).ok());
-    label.map(Some).ok_or_else(|| {
-        StorageError::Damaged(format!("the label {} cannot be parsed", path.display()))
-    })
+        .and_then(|text| toml::from_str(text).ok())
+        .ok_or_else(|| {
+            StorageError::Damaged(format!("the label {} cannot be parsed", path.display()))
+        })?;
+    Ok(Some(label))
 }
 
 /// Returns the latest backup of each timeline, ordered by write time; see [`backup::latest`].
-pub fn latest(all: &[Backup]) -> Vec<&Backup> {
-    backup::latest(all, Backup::place)
+pub fn latest(backups: &[Backup]) -> Vec<&Backup> {
+    backup::latest(backups, Backup::place)
 }
 
-/// Chooses the backup to restore; see [`backup::choose`].
-///
-/// # Errors
-/// Returns the candidates if the choice is ambiguous.
-pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
-    backup::choose(all, takes_last, Backup::place)
+/// Chooses the backup to restore, or returns the candidates if ambiguous; see [`backup::choose`].
+pub fn choose(backups: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
+    backup::choose(backups, takes_last, Backup::place)
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! The `bookmark` file, which caches the result of replaying the WAL up to some batch.
 //!
-//! It is written after each checkpoint, so that startup reads only what follows. It is never
-//! synced: without it, startup reads the whole WAL and gets the same result, unless that is
-//! corrupt.
+//! It is written after each checkpoint, so that startup reads only later batches. It is never
+//! synced, because startup can fall back to reading the whole WAL.
 //!
 //! All integers are 8 bytes, big-endian.
 //!
@@ -30,7 +29,6 @@ const LEN_MAX: u64 = 64 << 20;
 /// Covers the batches before `next`, all of which are persisted.
 pub(crate) struct Bookmark {
     pub(crate) next: u64,
-    /// Offset of the batch before `next` in the last segment.
     pub(crate) last_at: u64,
     pub(crate) segments: Vec<BookmarkedSegment>,
     pub(crate) points: Vec<Point>,
@@ -39,7 +37,6 @@ pub(crate) struct Bookmark {
 
 pub(crate) struct BookmarkedSegment {
     pub(crate) extent: Extent,
-    /// The highest log index in the segment.
     pub(crate) highest: LogIndex,
 }
 
@@ -49,13 +46,13 @@ pub(crate) fn bookmark_path(path: &Path) -> PathBuf {
 
 impl Bookmark {
     pub(crate) fn write(&self, files: &Files, path: &Path, boot_id: u64) -> io::Result<()> {
-        let mut to = Vec::new();
-        let mut put = |words: &[u64]| {
+        let mut bytes = Vec::new();
+        let mut put_words = |words: &[u64]| {
             for word in words {
-                to.put_u64(*word);
+                bytes.put_u64(*word);
             }
         };
-        put(&[
+        put_words(&[
             VERSION.into(),
             boot_id,
             self.next,
@@ -64,24 +61,27 @@ impl Bookmark {
         ]);
         for &BookmarkedSegment { extent, highest } in &self.segments {
             let Extent { header, end } = extent;
-            put(&[header.number, header.first, header.salt, end, highest]);
+            put_words(&[header.number, header.first, header.salt, end, highest]);
         }
-        put(&[self.points.len() as u64]);
+        put_words(&[self.points.len() as u64]);
         for point in &self.points {
-            put(&[point.first, point.segment, point.at]);
+            put_words(&[point.first, point.segment, point.at]);
         }
-        codec::put(&self.summary, &mut to);
-        to.put_u64(codec::checksum(&to));
+        codec::put(&self.summary, &mut bytes);
+        bytes.put_u64(codec::checksum(&bytes));
 
-        let part = bookmark_path(path).with_extension("part");
-        files.open(&part, Access::Replace)?.write_all_at(&to, 0)?;
-        files.rename(&part, &bookmark_path(path))
+        let temporary = bookmark_path(path).with_extension("part");
+        files
+            .open(&temporary, Access::Replace)?
+            .write_all_at(&bytes, 0)?;
+        files.rename(&temporary, &bookmark_path(path))
     }
 
     /// Returns `None` if the bookmark is missing, corrupt, or from another store.
     pub(crate) fn read(files: &Files, path: &Path, boot_id: u64) -> Option<Self> {
         let file = files.open(&bookmark_path(path), Access::Read).ok()?;
-        let mut bytes = vec![0; file.size().ok().filter(|len| *len <= LEN_MAX)? as usize];
+        let len = file.size().ok().filter(|len| *len <= LEN_MAX)?;
+        let mut bytes = vec![0; len as usize];
         file.read_exact_at(&mut bytes, 0).ok()?;
 
         let (mut rest, checksum) = bytes.split_last_chunk()?;
@@ -93,12 +93,12 @@ impl Bookmark {
         }
 
         let from = &mut rest;
-        let [version, found_boot_id, next, last_at, count] = words(from)?;
+        let [version, found_boot_id, next, last_at, segment_count] = words(from)?;
         if version != u64::from(VERSION) || found_boot_id != boot_id {
             return None;
         }
 
-        let segment = |[number, first, salt, end, highest]: [u64; 5]| {
+        let to_segment = |[number, first, salt, end, highest]: [u64; 5]| {
             let header = SegmentHeader {
                 number,
                 first,
@@ -110,14 +110,14 @@ impl Bookmark {
                 highest,
             }
         };
-        let segments = (0..count)
-            .map(|_| words(from).map(segment))
+        let segments = (0..segment_count)
+            .map(|_| words(from).map(to_segment))
             .collect::<Option<_>>()?;
 
-        let [count] = words(from)?;
-        let point = |[first, segment, at]: [u64; 3]| Point { first, segment, at };
-        let points = (0..count)
-            .map(|_| words(from).map(point))
+        let [point_count] = words(from)?;
+        let to_point = |[first, segment, at]: [u64; 3]| Point { first, segment, at };
+        let points = (0..point_count)
+            .map(|_| words(from).map(to_point))
             .collect::<Option<_>>()?;
 
         let (summary, _) = codec::parse(next, Bytes::copy_from_slice(from)).ok()?;

@@ -36,6 +36,7 @@ const FLAG_STARTS: u16 = 4;
 const FLAG_HASHES: u16 = 8;
 const FLAG_REPAIR: u16 = 16;
 const FLAG_SUMMARY: u16 = 32;
+const KNOWN_FLAGS: u16 = 2 * FLAG_SUMMARY - 1;
 
 const HASH_HAS_STATE: u8 = 1;
 const HASH_HELD: u8 = 2;
@@ -43,13 +44,14 @@ const HASH_OF_TABLES: u8 = 4;
 
 /// Maximum length of a batch without its variable-length lists.
 const HEAD_LEN: usize = 74;
+const BOOT_ID_LEN: usize = 16;
+const PEER_LEN: usize = 20;
 
 /// A batch, plus what is needed to recover from losing earlier ones; see [`crate::contents`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Payload<'a> {
     pub(super) before: Position,
     pub(super) batch: Cow<'a, Persist>,
-    /// Present only in a summary.
     pub(super) log: Option<Terms>,
 }
 
@@ -68,12 +70,14 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
 }
 
 pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
-    let records: usize = batch
+    let records_len: usize = batch
         .records
         .iter()
         .map(|record| StoredRecord::HEAD_LEN + record.body.len())
         .sum();
-    to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
+    to.reserve(
+        HEAD_LEN + BOOT_ID_LEN * batch.boot_ids.len() + PEER_LEN * batch.peers.len() + records_len,
+    );
 
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     to.put_u16(
@@ -180,9 +184,9 @@ fn parse_payload(from: &mut Bytes) -> Option<Payload<'static>> {
         last: from.try_get_u64().ok()?,
     };
     let number = from.try_get_u64().ok()?;
-    let boot_ids_len = from.try_get_u32().ok()?;
-    let peers_len = from.try_get_u32().ok()?;
-    let records_len = from.try_get_u32().ok()?;
+    let boot_id_count = from.try_get_u32().ok()?;
+    let peer_count = from.try_get_u32().ok()?;
+    let record_count = from.try_get_u32().ok()?;
     let mut batch = Persist {
         number,
         first: from.try_get_u64().ok()?,
@@ -213,24 +217,25 @@ fn parse_payload(from: &mut Bytes) -> Option<Payload<'static>> {
         None
     };
 
-    for _ in 0..boot_ids_len {
+    for _ in 0..boot_id_count {
         let member = MemberId::from_raft(from.try_get_u64().ok()?);
         batch.boot_ids.push((member, from.try_get_u64().ok()?));
     }
-    for _ in 0..peers_len {
+    for _ in 0..peer_count {
         batch.peers.push(PeerStorage {
             member: MemberId::from_raft(from.try_get_u64().ok()?),
             process: from.try_get_u32().ok()?,
             stored: from.try_get_u64().ok()?,
         });
     }
-    for _ in 0..records_len {
+    for _ in 0..record_count {
         batch.records.push(StoredRecord::parse(from)?);
     }
 
     let compacted = batch.compacted.map_or(0, |(index, _)| index);
-    let highest = batch.first.max(before.last).max(compacted);
-    if flags >= 2 * FLAG_SUMMARY || batch.first == 0 || highest > NUMBER_MAX {
+    let highest_index = batch.first.max(before.last).max(compacted);
+    let has_unknown_flags = flags & !KNOWN_FLAGS != 0;
+    if has_unknown_flags || batch.first == 0 || highest_index > NUMBER_MAX {
         return None;
     }
     Some(Payload {
@@ -266,11 +271,7 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
         let hash = StateHash {
             index,
             replies,
-            state: if flags & HASH_HAS_STATE != 0 {
-                Some(state)
-            } else {
-                None
-            },
+            state: (flags & HASH_HAS_STATE != 0).then_some(state),
             is_of_tables: flags & HASH_OF_TABLES != 0,
             program,
         };
@@ -285,17 +286,18 @@ fn parse_hashes(from: &mut Bytes) -> Option<ConfirmedHashes> {
 }
 
 fn parse_terms(from: &mut Bytes) -> Option<Terms> {
-    let number = |from: &mut Bytes| {
+    let read_number = |from: &mut Bytes| {
         from.try_get_u64()
             .ok()
             .filter(|number| *number <= NUMBER_MAX)
     };
 
-    let mut log = Terms::after((number(from)?, number(from)?));
-    let last = number(from)?;
+    let mut log = Terms::after((read_number(from)?, read_number(from)?));
+    let last = read_number(from)?;
     for _ in 0..from.try_get_u32().ok()? {
-        let first = number(from).filter(|first| *first > log.last())?;
-        let term = number(from)?;
+        let first = read_number(from).filter(|first| *first > log.last())?;
+        let term = read_number(from)?;
+        // The previous term's run ends just before this one.
         log.extend_to(first - 1, log.last_term());
         log.extend_to(first, term);
     }

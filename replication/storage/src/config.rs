@@ -44,14 +44,13 @@ impl StoreConfig {
         }
     }
 
-    /// Shrinks the segment size if the disk holding `path` is small.
     pub(crate) fn for_disk(&self, path: &Path) -> Self {
-        let fitting = self
+        let disk_limit = self
             .files
             .space(path)
             .map_or(u64::MAX, DiskSpace::segment_max);
         self.clone()
-            .with_segment_bytes(self.segment_bytes.min(fitting))
+            .with_segment_bytes(self.segment_bytes.min(disk_limit))
     }
 
     /// The store's file system.
@@ -68,7 +67,6 @@ impl StoreConfig {
         self.segment_bytes
     }
 
-    /// The boot id for a store restored from a backup.
     pub(crate) fn boot_id(&self) -> u64 {
         derive(self.seed, 0)
     }

@@ -1,8 +1,9 @@
 //! A store's state apart from the log entries themselves.
 //!
-//! Most batches only append entries of the last term; any other starts a new *revision*. Each
-//! record carries the revision and last index that preceded it, from which a lost append can be
-//! reconstructed. A *summary* restates the whole state, and so covers for any batch lost before it.
+//! This state must survive the loss of a batch. Most batches only append entries of the last term;
+//! any other starts a new *revision*. Each record carries the revision and last index that preceded
+//! it, from which a lost append can be reconstructed. A *summary* restates the whole state, which
+//! makes up for any batch lost before it.
 
 use std::borrow::Cow;
 
@@ -28,7 +29,7 @@ impl Contents {
         }
     }
 
-    /// `batch` must be the next one.
+    /// Wraps the next batch with the current position.
     pub(super) fn payload<'a>(&self, batch: &'a Persist) -> Payload<'a> {
         Payload {
             before: self.position(),
@@ -39,19 +40,20 @@ impl Contents {
 
     /// An empty record that only carries the current position.
     pub(super) fn mark(&self) -> Payload<'static> {
-        let mark = Persist {
+        let empty_batch = Persist {
             number: self.stored.number,
             first: 1,
             ..Persist::default()
         };
         Payload {
             before: self.position(),
-            batch: Cow::Owned(mark),
+            batch: Cow::Owned(empty_batch),
             log: None,
         }
     }
 
-    /// Hashes are optional because there are many, and losing some is harmless.
+    /// Restates the whole state. Hashes are optional because there are many, and losing some is
+    /// harmless.
     pub(super) fn summary(&self, with_hashes: bool) -> Payload<'static> {
         let Stored {
             number,
@@ -92,8 +94,8 @@ impl Contents {
         }
     }
 
-    /// Whether later records couldn't reveal what `batch` changed. Repairs and updates to `hashes`
-    /// or `peers` don't count.
+    /// Whether `batch` changes more than later records could reveal if it were lost. Repairs and
+    /// updates to `hashes` or `peers` don't count.
     fn is_revision(&self, batch: &Persist) -> bool {
         let Stored {
             hard_state,
@@ -102,23 +104,21 @@ impl Contents {
             ..
         } = &self.stored;
         let is_plain_append = |term| term == log.last_term() && batch.first == log.last() + 1;
+        let adds_boot_id = || batch.boot_ids.iter().any(|id| !boot_ids.contains(id));
+        let changes_term_or_overwrites = || {
+            let last_record = batch.records.last();
+            !batch.is_repair && last_record.is_some_and(|record| !is_plain_append(record.term))
+        };
 
         batch.hard_state.is_some_and(|new| new != *hard_state)
             || batch.compacted.is_some()
             || batch.is_truncation()
             || !batch.starts.is_empty()
-            || batch
-                .boot_ids
-                .iter()
-                .any(|boot_id| !boot_ids.contains(boot_id))
-            || (!batch.is_repair
-                && batch
-                    .records
-                    .last()
-                    .is_some_and(|record| !is_plain_append(record.term)))
+            || adds_boot_id()
+            || changes_term_or_overwrites()
     }
 
-    /// The batch's records must continue or replace the end of the log.
+    /// Applies `batch`, whose records must continue or replace the end of the log.
     pub(super) fn apply(&mut self, batch: &Persist) {
         let before = if r2p2::verify::is_on() {
             Some((self.position(), self.summary_only_state()))
@@ -148,10 +148,10 @@ impl Contents {
         }
 
         if let Some((Position { revision, last }, summary_only_state)) = before {
-            let appends =
+            let only_appended =
                 self.stored.log.last() >= last && self.summary_only_state() == summary_only_state;
             verify!(
-                appends || self.revision != revision,
+                only_appended || self.revision != revision,
                 "a batch that does more than append begins a revision"
             );
         }

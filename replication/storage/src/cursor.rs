@@ -12,15 +12,13 @@ use super::record::{ALIGNMENT, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN};
 
 const READ_AHEAD: usize = 64 << 10;
 
-/// With more unreadable pages than this, the disk has failed rather than lost some data.
+/// More unreadable pages than this count as a disk failure instead of data loss.
 const UNREADABLE_MAX: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Cursor {
     file: Box<dyn File>,
-    /// File offsets still to be read.
     rest: Range<u64>,
-    /// File contents starting at offset `buffered`.
     buffer: Vec<u8>,
     buffered: u64,
     unreadable: Option<Unreadable>,
@@ -30,7 +28,6 @@ pub(super) struct Cursor {
 #[derive(Debug)]
 struct Unreadable {
     pages: u32,
-    /// End offset of the last unreadable page.
     end: u64,
     error: StorageError,
 }
@@ -75,7 +72,6 @@ impl Cursor {
         self.rest.end = self.rest.end.min(end);
     }
 
-    /// Reads the possibly truncated segment header. The cursor must be at offset 0.
     pub(super) fn header(&mut self) -> Result<Vec<u8>, StorageError> {
         let header: Vec<u8> = self
             .peek(SEGMENT_HEADER_LEN)?
@@ -87,11 +83,11 @@ impl Cursor {
         Ok(header)
     }
 
-    /// Where the next record's unverified header says it ends, or the current offset if there is no
-    /// header with `salt`.
+    /// Returns the end offset in the next record's unverified header, or the current offset if
+    /// there is no header with `salt`.
     pub(super) fn record_end(&mut self, salt: u64) -> Result<u64, StorageError> {
-        let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
-        Ok(self.at() + stated.unwrap_or(0) as u64)
+        let stated_len = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
+        Ok(self.at() + stated_len.unwrap_or(0) as u64)
     }
 
     /// Whether the next record header is all zeros or past the end of the file.
@@ -100,31 +96,31 @@ impl Cursor {
         Ok(header.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
     }
 
-    /// Reads the next record if it is valid and its number is `wanted`.
+    /// Reads the next record if it is valid and `is_wanted` accepts its number.
     pub(super) fn take(
         &mut self,
         salt: u64,
-        wanted: impl FnOnce(u64) -> bool,
+        is_wanted: impl FnOnce(u64) -> bool,
     ) -> Result<Option<Record<'_>>, StorageError> {
         let Some(len) = self.load_record(salt)? else {
             return Ok(None);
         };
         match Record::at(self.loaded(), salt) {
-            Some(Record { number, safe, .. }) if wanted(number) => {
+            Some(Record { number, safe, .. }) if is_wanted(number) => {
                 Ok(Some(self.consume(number, safe, len)))
             }
             _ => Ok(None),
         }
     }
 
-    /// Skips ahead to the next valid record and reads it.
+    /// Skips ahead to the next valid record, recognized by the `salt` it starts with, and reads it.
     pub(super) fn find(&mut self, salt: u64) -> Result<Option<Record<'_>>, StorageError> {
         while self.left() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
-            let others = words
+            let words_before_salt = words
                 .take_while(|word| **word != salt.to_be_bytes())
                 .count();
-            if others == 0 {
+            if words_before_salt == 0 {
                 self.last_header = Some(self.at());
                 if let Some(len) = self.load_record(salt)?
                     && let Some(Record { number, safe, .. }) = Record::at(self.loaded(), salt)
@@ -132,12 +128,11 @@ impl Cursor {
                     return Ok(Some(self.consume(number, safe, len)));
                 }
             }
-            self.rest.start += (others.max(1) * ALIGNMENT) as u64;
+            self.rest.start += (words_before_salt.max(1) * ALIGNMENT) as u64;
         }
         Ok(None)
     }
 
-    /// Offset of the last header seen by [`Self::find`]. Its record may be incomplete.
     pub(super) fn last_header(&self) -> Option<u64> {
         self.last_header
     }
@@ -165,14 +160,13 @@ impl Cursor {
         Ok(Some(len))
     }
 
-    /// Advances past a record that has already been validated.
     fn consume(&mut self, number: u64, safe: u64, len: usize) -> Record<'_> {
-        let at = (self.rest.start - self.buffered) as usize;
+        let start = (self.rest.start - self.buffered) as usize;
         self.rest.start += len as u64;
         Record {
             number,
             safe,
-            batch: &self.buffer[at + RECORD_HEADER_LEN..at + len],
+            batch: &self.buffer[start + RECORD_HEADER_LEN..start + len],
         }
     }
 
@@ -184,27 +178,28 @@ impl Cursor {
         self.rest.end.saturating_sub(self.rest.start)
     }
 
-    /// Returns at least the next `len` bytes, or all that are left.
+    /// Buffers and returns at least the next `len` bytes, or all that are left.
     fn peek(&mut self, len: usize) -> Result<&[u8], StorageError> {
-        let left = usize::try_from(self.left()).unwrap_or(usize::MAX);
-        let passed = (self.rest.start - self.buffered) as usize;
-        let kept = self.buffer.len() - passed;
-        if kept >= len.min(left) {
-            return Ok(&self.buffer[passed..]);
+        let remaining = usize::try_from(self.left()).unwrap_or(usize::MAX);
+        let consumed = (self.rest.start - self.buffered) as usize;
+        let available = self.buffer.len() - consumed;
+        if available >= len.min(remaining) {
+            return Ok(&self.buffer[consumed..]);
         }
 
-        self.buffer.drain(..passed);
+        self.buffer.drain(..consumed);
         self.buffered = self.rest.start;
-        self.buffer.resize(len.max(READ_AHEAD).min(left), 0);
+        self.buffer.resize(len.max(READ_AHEAD).min(remaining), 0);
 
-        let at = self.buffered + kept as u64;
-        if self
+        // If the read fails, retry page by page, so that a bad page loses only its own data.
+        let offset = self.buffered + available as u64;
+        let result = self
             .file
-            .read_exact_at(&mut self.buffer[kept..], at)
-            .is_err()
-            && let Err(error) = self.read_pages(kept)
+            .read_exact_at(&mut self.buffer[available..], offset);
+        if result.is_err()
+            && let Err(error) = self.read_pages(available)
         {
-            self.buffer.truncate(kept);
+            self.buffer.truncate(available);
             return Err(error);
         }
         Ok(&self.buffer)
@@ -213,10 +208,10 @@ impl Cursor {
     /// Fills the rest of the buffer page by page, zeroing unreadable ones.
     fn read_pages(&mut self, mut from: usize) -> Result<(), StorageError> {
         while from < self.buffer.len() {
-            let at = self.buffered + from as u64;
-            let end = (at + 1).next_multiple_of(PAGE);
+            let offset = self.buffered + from as u64;
+            let end = (offset + 1).next_multiple_of(PAGE);
             let to = self.buffer.len().min((end - self.buffered) as usize);
-            if let Err(error) = self.file.read_exact_at(&mut self.buffer[from..to], at) {
+            if let Err(error) = self.file.read_exact_at(&mut self.buffer[from..to], offset) {
                 let pages = self.unreadable.as_ref().map_or(0, |last| last.pages) + 1;
                 let error = io_error(error);
                 if pages > UNREADABLE_MAX {

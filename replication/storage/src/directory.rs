@@ -12,7 +12,7 @@ use super::Safety;
 /// The snapshot subdirectory.
 pub const SNAPSHOTS: &str = "snapshots";
 const SEGMENT_NAME: &str = "segment-";
-/// A retired segment, kept for reuse because its blocks are already allocated.
+/// A retired segment, kept for its allocated blocks.
 const SPARE: &str = "spare";
 /// The manifest subdirectory.
 pub const MANIFEST: &str = "registers";
@@ -30,10 +30,9 @@ pub(crate) fn manifest_path(path: &Path) -> PathBuf {
     path.join(MANIFEST)
 }
 
-/// Segment numbers in ascending order.
 pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
-    let named = names_in(files, path)?.into_iter();
-    let mut numbers: Vec<u64> = named
+    let mut numbers: Vec<u64> = names_in(files, path)?
+        .into_iter()
         .filter_map(|name| name.strip_prefix(SEGMENT_NAME)?.parse().ok())
         .collect();
     numbers.sort_unstable();
@@ -84,24 +83,24 @@ pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError>
 
 /// Creates a directory and any missing parents.
 ///
-/// With [`Safety::Synced`], each is synced into its parent, or a power loss could make the node
-/// forget all its promises.
+/// With [`Safety::Synced`], each is synced into its parent, or a power loss could erase the whole
+/// store.
 pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<(), StorageError> {
     let parent = parent(path);
-    let exists = files.kind(path) == Some(Kind::Directory);
-    if !exists && parent != path {
+    let existed = files.kind(path) == Some(Kind::Directory);
+    if !existed && parent != path {
         create_directory(files, parent, safety)?;
     }
     files.create_directory(path)?;
 
-    let synced = if safety == Safety::Synced {
+    // An existing directory may not be durable yet, so sync it too. A failure is then ignored,
+    // because we may not have permission to open its parent.
+    let sync_result = if safety == Safety::Synced {
         files.sync_directory(parent)
     } else {
         Ok(())
     };
-    // Sync even if it existed, since it may be brand new. But then tolerate failure, because we may
-    // not have permission to open its parent.
-    if exists { Ok(()) } else { synced }
+    if existed { Ok(()) } else { sync_result }
 }
 
 /// Like [`Path::parent`], but returns `.` for a bare name.
@@ -113,7 +112,6 @@ pub fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Locks the directory. Fails if another user could modify it.
 pub(crate) fn lock(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
     files.check_trusted(path)?;
     files.lock(path)

@@ -9,7 +9,6 @@ pub const REST_AFTER: Duration = Duration::from_millis(100);
 
 /// Writes `batches` and persists them with one sync.
 ///
-/// # Errors
 /// Any error is fatal, even a full disk. A failed sync can't be retried, because the OS may have
 /// dropped the data and would then report success.
 pub fn commit(store: &mut impl Storage, batches: &[Persist]) -> Result<(), StorageError> {

@@ -1,8 +1,7 @@
 //! A segment's *high-water mark*: an offset beyond which no record was ever written.
 //!
-//! To detect corruption, startup searches past the last readable batch for later ones. The mark
-//! lets it skip most of a preallocated file. It lives in the file's last page and is raised ahead
-//! of the records, so that ordinary syncs persist it before it is needed.
+//! To detect corruption, startup searches past the last readable batch for later ones. The mark,
+//! stored in the file's last page, lets it skip most of a preallocated file.
 
 use std::io;
 
@@ -13,13 +12,10 @@ use super::config::derive;
 #[derive(Debug)]
 pub(super) struct HighWater {
     salt: u64,
-    /// Where the mark is stored.
     at: u64,
     /// How far past the records the mark is raised.
     ahead: u64,
-    /// The mark last written.
     written: u64,
-    /// The mark last synced.
     safe: u64,
 }
 
@@ -27,11 +23,11 @@ fn mark_offset(len: u64) -> Option<u64> {
     (len / PAGE).checked_sub(1).map(|page| page * PAGE)
 }
 
-/// Returns `None` unless the mark's checksum matches `salt`.
+/// Reads the mark of a segment, or returns `None` if its checksum doesn't match `salt`.
 pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
     let mut words = [[0; 8]; 2];
-    let at = mark_offset(file.size().ok()?)?;
-    file.read_exact_at(words.as_flattened_mut(), at).ok()?;
+    let offset = mark_offset(file.size().ok()?)?;
+    file.read_exact_at(words.as_flattened_mut(), offset).ok()?;
 
     let [mark, checksum] = words.map(u64::from_be_bytes);
     if derive(salt, mark) != checksum {
@@ -55,6 +51,7 @@ impl HighWater {
 
     /// Ensures that the durable mark is at least `end`. Call before writing up to there.
     pub(super) fn raise_for(&mut self, file: &dyn File, end: u64) -> io::Result<()> {
+        // Raise the mark early, so that an ordinary sync usually persists it in time.
         if end.saturating_add(self.ahead / 2) > self.written {
             // Near the end, lift the limit, because records may overwrite the mark itself.
             let mark = end.saturating_add(self.ahead);
@@ -70,7 +67,6 @@ impl HighWater {
         Ok(())
     }
 
-    /// Call after each sync of the segment.
     pub(super) fn synced(&mut self) {
         self.safe = self.written;
     }

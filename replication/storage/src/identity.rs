@@ -25,8 +25,8 @@ pub(super) fn emit(identity: &Identity) -> Vec<u8> {
     }
     to.extend(identity.membership.emit());
 
-    let sum = codec::checksum(&to);
-    to.put_u64(sum);
+    let checksum = codec::checksum(&to);
+    to.put_u64(checksum);
     to
 }
 
@@ -46,7 +46,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
         });
     }
 
-    let mut fields = || {
+    let mut parse_fields = || {
         let group = GroupId(from.try_get_u32().ok()?);
         let member = MemberId::from_raft(from.try_get_u64().ok()?);
         let boot_id = from.try_get_u64().ok()?;
@@ -59,7 +59,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
             membership: Membership::parse(from)?,
         })
     };
-    fields().ok_or_else(damaged)
+    parse_fields().ok_or_else(damaged)
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 //! It covers only persisted batches in segments that the manifest lists. Its lock is never held
 //! across a system call.
 //!
-//! From each point on, the batches of one segment hold every entry up to the next point, in order
-//! and exactly once. That requires a point at the start of each segment and wherever entries are
-//! replaced; further points bound how far a reader must skip.
+//! The index is a list of *points*, each the position of a batch. From one point to the next, the
+//! entries are stored in one segment, in order and exactly once. That requires a point at the start
+//! of each segment and wherever entries are replaced; further points bound how far a reader must
+//! skip.
 //!
 //! The exception is a corrupt batch, whose entries are missing or stale. Readers skip it, and a
 //! repair inserts its own point.
@@ -19,7 +20,6 @@ use hovercraft_core::storage::{Persist, Terms};
 
 use super::record::SegmentHeader;
 
-/// WAL bytes between points.
 pub(super) const POINT_EVERY: u64 = 64 << 10;
 
 #[derive(Clone, Debug, Default)]
@@ -27,11 +27,8 @@ pub(super) struct Index(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    /// Consecutive, oldest first.
     segments: VecDeque<Extent>,
-    /// Ordered by log index.
     points: VecDeque<Point>,
-    /// The last compacted entry.
     base: LogIndex,
     last: LogIndex,
 }
@@ -67,17 +64,18 @@ impl Index {
         let Contents {
             points, base, last, ..
         } = &*contents;
-        let after = points.partition_point(|point| point.first <= first);
-        if after == 0 || first <= *base {
+        let points_up_to_first = points.partition_point(|point| point.first <= first);
+        if points_up_to_first == 0 || first <= *base {
             return spans;
         }
 
-        for n in (after - 1..points.len()).take(count) {
-            let point = points[n];
-            let until = points
-                .get(n + 1)
-                .map_or(*last, |next| (next.first - 1).min(*last));
-            let entries = point.first.max(first)..=until;
+        for position in (points_up_to_first - 1..points.len()).take(count) {
+            let point = points[position];
+            let span_last = match points.get(position + 1) {
+                Some(next) => (next.first - 1).min(*last),
+                None => *last,
+            };
+            let entries = point.first.max(first)..=span_last;
             let Some(segment) = contents.segment(point.segment) else {
                 break;
             };
@@ -97,7 +95,6 @@ impl Index {
         self.lock().segment(number)
     }
 
-    /// The first and last segments.
     pub(super) fn ends(&self) -> Option<(Extent, Extent)> {
         let contents = self.lock();
         Some((*contents.segments.front()?, *contents.segments.back()?))
@@ -126,20 +123,17 @@ impl Index {
 
 impl Contents {
     fn segment(&self, number: u64) -> Option<Extent> {
-        let at = number.checked_sub(self.segments.front()?.header.number)?;
-        self.segments.get(usize::try_from(at).ok()?).copied()
+        let position = number.checked_sub(self.segments.front()?.header.number)?;
+        self.segments.get(usize::try_from(position).ok()?).copied()
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct IndexWriter {
     index: Index,
-    /// Points for batches that aren't persisted yet.
     pending: Vec<PendingPoint>,
     segment: u64,
-    /// Offset of the last point in `segment`.
     last_point: Option<u64>,
-    /// The index after the last entry added.
     next: LogIndex,
 }
 
@@ -195,11 +189,11 @@ impl IndexWriter {
             return;
         }
 
-        if batch.first != self.next
+        let needs_point = batch.first != self.next
             || self
                 .last_point
-                .is_none_or(|at| offsets.end - at > POINT_EVERY)
-        {
+                .is_none_or(|last_point| offsets.end - last_point > POINT_EVERY);
+        if needs_point {
             self.pending.push(PendingPoint {
                 point,
                 repair_end: None,
@@ -229,6 +223,8 @@ impl IndexWriter {
                 insert(points, point, end);
                 continue;
             }
+
+            // Drop the points of the entries that this batch replaces.
             while points
                 .back()
                 .is_some_and(|replaced| replaced.first >= point.first)
@@ -241,6 +237,8 @@ impl IndexWriter {
 
         *base = log.base().0;
         *last = log.last();
+
+        // Drop the points that cover only compacted entries.
         while points
             .get(1)
             .is_some_and(|second| second.first <= *base + 1)
@@ -265,16 +263,16 @@ impl IndexWriter {
 
 /// Redirects the entries `point.first..end` to `point`, leaving later ones where they were.
 fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
-    let from = points.partition_point(|other| other.first < point.first);
-    let to = points.partition_point(|other| other.first <= end);
-    let rest = to.checked_sub(1).map(|at| Point {
+    let replaced_start = points.partition_point(|other| other.first < point.first);
+    let replaced_end = points.partition_point(|other| other.first <= end);
+    let continuation = replaced_end.checked_sub(1).map(|position| Point {
         first: end,
-        ..points[at]
+        ..points[position]
     });
 
-    points.drain(from..to);
-    if let Some(rest) = rest {
-        points.insert(from, rest);
+    points.drain(replaced_start..replaced_end);
+    if let Some(continuation) = continuation {
+        points.insert(replaced_start, continuation);
     }
-    points.insert(from, point);
+    points.insert(replaced_start, point);
 }

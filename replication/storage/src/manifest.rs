@@ -21,7 +21,6 @@ use super::{Safety, codec, record};
 const IDENTITY: &str = "identity";
 const SAFE: &str = "safe";
 
-/// The keys with numeric values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ManifestKey {
     First,
@@ -39,14 +38,14 @@ impl ManifestKey {
     }
 }
 
-/// How far the WAL was persisted when the store was last opened, idle or closed.
+/// The WAL's first unpersisted batch and the state before it, as of the last open, idle period or
+/// close.
 #[derive(Debug)]
 pub(super) struct SafePoint {
-    /// The first batch that wasn't persisted yet.
     pub(super) next: u64,
-    /// The state before that batch.
     pub(super) summary: Payload<'static>,
 }
+
 #[derive(Clone, Debug)]
 pub(super) struct Manifest {
     db: Arc<dyn Database>,
@@ -104,6 +103,7 @@ impl Manifest {
         Ok(SafePoint { next, summary })
     }
 
+    /// Reads and verifies a value, and returns its number and the bytes after it.
     fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!(
@@ -111,8 +111,8 @@ impl Manifest {
             )));
         };
 
-        let intact = bytes.split_last_chunk().filter(|(value, sum)| {
-            value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**sum)
+        let intact = bytes.split_last_chunk().filter(|(value, checksum)| {
+            value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**checksum)
         });
         let Some((mut value, _)) = intact else {
             guard!("store-register-damaged");
@@ -140,7 +140,6 @@ impl Manifest {
         self.persist()
     }
 
-    /// Syncs if the sync policy requires it.
     pub(super) fn persist(&self) -> Result<(), StorageError> {
         match self.safety {
             Safety::Written => Ok(()),
@@ -148,13 +147,11 @@ impl Manifest {
         }
     }
 
-    /// Syncs regardless of the policy.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         self.db.sync()
     }
 }
 
-/// Length of the version and number that start each value.
 const NUMBER_END: usize = 10;
 
 fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
@@ -164,7 +161,7 @@ fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     if let Some(summary) = summary {
         codec::put(summary, &mut to);
     }
-    let sum = codec::checksum(&to);
-    to.put_u64(sum);
+    let checksum = codec::checksum(&to);
+    to.put_u64(checksum);
     to
 }

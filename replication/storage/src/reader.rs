@@ -39,19 +39,15 @@ struct CachedBatch {
     batch: Persist,
 }
 
-/// Progress of a scrub.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
     segment: u64,
     at: u64,
-    /// The last segment as of the start of the pass.
     last: Extent,
 }
 
-/// The result of a read so far.
 struct Gathered {
     records: Vec<StoredRecord>,
-    /// Log index of the next record.
     next: LogIndex,
     bytes_left: usize,
 }
@@ -63,11 +59,12 @@ impl Gathered {
 
     /// Collects the records of `batch` within `span`. Returns whether the byte limit left some out.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
-        let passed = self
-            .next
-            .checked_sub(batch.first)
-            .and_then(|passed| usize::try_from(passed).ok());
-        for record in batch.records.iter().skip(passed.unwrap_or(usize::MAX)) {
+        let Some(already_read) = self.next.checked_sub(batch.first) else {
+            return false;
+        };
+        let already_read = usize::try_from(already_read).unwrap_or(usize::MAX);
+
+        for record in batch.records.iter().skip(already_read) {
             if !self.wants_more_of(span) {
                 return span.entries.contains(&self.next);
             }
@@ -102,11 +99,11 @@ impl DiskWal {
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
 
         loop {
-            let at = cursor.at();
+            let start = cursor.at();
             let record = next_record(&mut cursor, &header).ok()?;
             let batch = record.payload().ok()?.batch;
             if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
-                return Some((segment_path(&self.path, header.number), at..cursor.at()));
+                return Some((segment_path(&self.path, header.number), start..cursor.at()));
             }
         }
     }
@@ -118,11 +115,12 @@ impl DiskWal {
             return Vec::new();
         };
         let path = |number| segment_path(&self.path, number);
-        let mut places = vec![(
+        let mut locations = vec![(
             path(last.header.number),
             last.end..last.end + RECORD_HEADER_LEN as u64,
         )];
 
+        // Search backwards, up to the first segment that also holds an earlier hard state.
         let numbers = (first.header.number..=last.header.number).rev();
         for Extent { header, end } in numbers.filter_map(|number| self.index.segment(number)) {
             let offsets = SEGMENT_HEADER_LEN as u64..end;
@@ -131,33 +129,34 @@ impl DiskWal {
                 break;
             };
 
-            let mut found = Vec::new();
-            let mut has_earlier = false;
-            let mut at = cursor.at();
-            while let Ok(stated) = next_record(&mut cursor, &header)
-                .and_then(|record| Ok(record.payload()?.batch.hard_state))
+            let mut matches = Vec::new();
+            let mut has_earlier_state = false;
+            let mut record_start = cursor.at();
+            while let Ok(payload) =
+                next_record(&mut cursor, &header).and_then(|record| record.payload())
             {
-                match stated {
-                    Some(stated) if stated == hard_state => {
-                        found.push((path(header.number), at..cursor.at()))
+                match payload.batch.hard_state {
+                    Some(stored) if stored == hard_state => {
+                        matches.push((path(header.number), record_start..cursor.at()));
                     }
-                    Some(_) => has_earlier = true,
+                    Some(_) => has_earlier_state = true,
                     None => {}
                 }
-                at = cursor.at();
+                record_start = cursor.at();
             }
 
-            places.splice(..0, found);
-            if has_earlier {
+            locations.splice(..0, matches);
+            if has_earlier_state {
                 break;
             }
         }
-        places
+        locations
     }
 
+    /// Adds the entries of `span` to `gathered`, skipping corrupt batches that aren't needed.
     fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
         let Extent { header, end } = span.segment;
-        // A large batch has its span to itself.
+        // A cached batch is large, so it is the only one in its span.
         if let Some(cached) = self.unfinished.take()
             && cached.segment == header.number
             && cached.at == span.at
@@ -167,21 +166,22 @@ impl DiskWal {
             }
             return Ok(());
         }
+
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
-        let mut skipped = None;
+        let mut first_damage = None;
         while gathered.wants_more_of(span) {
             let at = cursor.at();
-            let payload =
-                match next_record(&mut cursor, &header).and_then(|record| record.payload()) {
-                    // Startup didn't read the batches before the bookmark, so there may be no point
-                    // after this corruption.
-                    Err(error @ StorageError::Damaged(_)) => {
-                        let later = cursor.find(header.salt)?.map(|record| record.payload());
-                        let first_error = skipped.get_or_insert(error);
-                        later.unwrap_or(Err(first_error.clone()))?
-                    }
-                    payload => payload?,
-                };
+            let result = next_record(&mut cursor, &header).and_then(|record| record.payload());
+            let payload = match result {
+                // Search for the next intact record. The index may have no point there, because
+                // startup doesn't read the batches before the bookmark.
+                Err(error @ StorageError::Damaged(_)) => {
+                    let next_intact = cursor.find(header.salt)?.map(|record| record.payload());
+                    let damage = first_damage.get_or_insert(error);
+                    next_intact.unwrap_or(Err(damage.clone()))?
+                }
+                result => result?,
+            };
 
             let batch = payload.batch.into_owned();
             if batch.first > gathered.next && !batch.records.is_empty() {
@@ -192,11 +192,11 @@ impl DiskWal {
                         gathered.next
                     ))
                 };
-                return Err(skipped.unwrap_or_else(missing));
+                return Err(first_damage.unwrap_or_else(missing));
             }
 
             let has_more = gathered.add(&batch, span);
-            if has_more && cursor.at() - at > POINT_EVERY && skipped.is_none() {
+            if has_more && cursor.at() - at > POINT_EVERY && first_damage.is_none() {
                 self.unfinished = Some(CachedBatch {
                     segment: header.number,
                     at,
@@ -207,34 +207,35 @@ impl DiskWal {
         Ok(())
     }
 
-    /// Scrubs one step from `at`, and returns the next offset. Bypasses the page cache below offset
-    /// `cached`.
+    /// Verifies up to one scrub step of a segment, and returns the offset reached. Data before
+    /// `bypass_limit` is read from the disk, not the page cache.
     fn check(
         &self,
         Extent { header, end }: Extent,
-        at: u64,
-        cached: u64,
+        start: u64,
+        bypass_limit: u64,
     ) -> Result<u64, StorageError> {
-        let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end)?;
-        let until = end.min(at + SCRUB_STEP_BYTES as u64);
-        let mut bypassed = until.min(cached);
-        cursor.file().bypass_cache(at..bypassed);
+        let mut cursor = Cursor::open(&self.files, &self.path, header.number, start..end)?;
+        let step_end = end.min(start + SCRUB_STEP_BYTES as u64);
+        let mut bypassed_end = step_end.min(bypass_limit);
+        cursor.file().bypass_cache(start..bypassed_end);
 
-        if at == 0
-            && SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)? != header
-        {
-            return Err(StorageError::Damaged(format!(
-                "the header of segment {} has changed",
-                header.number
-            )));
+        if start == 0 {
+            let on_disk = SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)?;
+            if on_disk != header {
+                return Err(StorageError::Damaged(format!(
+                    "the header of segment {} has changed",
+                    header.number
+                )));
+            }
         }
 
-        while cursor.at() < until {
+        while cursor.at() < step_end {
             // The last record may extend far beyond the step.
-            let record_end = cursor.record_end(header.salt)?.min(cached);
-            if record_end > bypassed {
-                cursor.file().bypass_cache(bypassed..record_end);
-                bypassed = record_end;
+            let record_end = cursor.record_end(header.salt)?.min(bypass_limit);
+            if record_end > bypassed_end {
+                cursor.file().bypass_cache(bypassed_end..record_end);
+                bypassed_end = record_end;
             }
             next_record(&mut cursor, &header)?;
         }
@@ -260,6 +261,7 @@ impl Wal for DiskWal {
                 break;
             }
             if let Err(error) = self.read_span(&span, &mut gathered) {
+                // Return what we have. The next read will run into the error again.
                 if !gathered.records.is_empty() {
                     break;
                 }
@@ -289,20 +291,21 @@ impl Wal for DiskWal {
             pass.at = 0;
         }
 
-        let last = pass.last.header.number;
+        let last_number = pass.last.header.number;
         if let Some(segment) = self.index.segment(pass.segment)
-            && pass.segment <= last
+            && pass.segment <= last_number
         {
             // The last page may still be written to, so leave it cached.
-            let cached = segment.end;
-            let segment = if pass.segment == last {
+            let bypass_limit = segment.end;
+            let segment = if pass.segment == last_number {
                 pass.last
             } else {
                 segment
             };
-            match self.check(segment, pass.at, cached) {
-                Ok(at) if at < segment.end => pass.at = at,
+            match self.check(segment, pass.at, bypass_limit) {
+                Ok(offset) if offset < segment.end => pass.at = offset,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
+                // The segment is finished, or was removed during the read.
                 Ok(_) | Err(_) => {
                     pass.segment += 1;
                     pass.at = 0;
@@ -310,7 +313,7 @@ impl Wal for DiskWal {
             }
         }
 
-        if pass.segment > last {
+        if pass.segment > last_number {
             return Ok(true);
         }
         self.pass = Some(pass);
@@ -322,7 +325,6 @@ impl Wal for DiskWal {
     }
 }
 
-/// Reads a record known to be persisted, so an invalid one means corruption.
 fn next_record<'a>(
     cursor: &'a mut Cursor,
     header: &SegmentHeader,

@@ -42,13 +42,13 @@ pub(super) const SEGMENT_HEADER_LEN: usize = 64;
 const BOOT_ID_OFFSET: usize = 28;
 pub(super) const RECORD_HEADER_LEN: usize = 32;
 pub(super) const ALIGNMENT: usize = 8;
-/// Offset just past a record's checksum.
-const CHECKED_OFFSET: usize = 12;
+const SEGMENT_CHECKSUM_OFFSET: usize = SEGMENT_HEADER_LEN - 4;
+const RECORD_CHECKSUM_OFFSET: usize = 8;
+const RECORD_LEN_OFFSET: usize = 12;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
-    /// The first batch number.
     pub(super) first: u64,
     pub(super) boot_id: u64,
     pub(super) salt: u64,
@@ -65,12 +65,11 @@ impl SegmentHeader {
             to.put_u64(word);
         }
 
-        let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
-        bytes[SEGMENT_HEADER_LEN - 4..].copy_from_slice(&sum.to_be_bytes());
+        let checksum = crc32fast::hash(&bytes[..SEGMENT_CHECKSUM_OFFSET]);
+        bytes[SEGMENT_CHECKSUM_OFFSET..].copy_from_slice(&checksum.to_be_bytes());
         bytes
     }
 
-    /// Extracts the boot id without verifying the header.
     pub(super) fn boot_id_in(bytes: &[u8]) -> Option<u64> {
         Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
     }
@@ -79,11 +78,10 @@ impl SegmentHeader {
         let Some(header) = bytes.get(..SEGMENT_HEADER_LEN) else {
             return false;
         };
-        let (fields, mut sum) = header.split_at(SEGMENT_HEADER_LEN - 4);
-        crc32fast::hash(fields) == sum.get_u32() && fields.starts_with(&MAGIC)
+        let (fields, mut checksum) = header.split_at(SEGMENT_CHECKSUM_OFFSET);
+        crc32fast::hash(fields) == checksum.get_u32() && fields.starts_with(&MAGIC)
     }
 
-    /// Parses a header, checking that it is for segment `number` of the store with `boot_id`.
     pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
         let damaged = || {
             StorageError::Damaged(format!(
@@ -130,15 +128,16 @@ pub(super) fn put(
     safe: u64,
     batch: &Payload<'_>,
 ) -> Result<(), StorageError> {
-    let at = to.len();
+    let start = to.len();
     to.put_u64(salt);
-    to.put_u64(0);
+    to.put_u64(0); // The checksum and length, filled in below.
     to.put_u64(number);
     to.put_u64(safe);
     codec::put(batch, to);
-    to.resize(at + (to.len() - at).next_multiple_of(ALIGNMENT), 0);
+    let padded_len = (to.len() - start).next_multiple_of(ALIGNMENT);
+    to.resize(start + padded_len, 0);
 
-    let record = &mut to[at..];
+    let record = &mut to[start..];
     let len = record.len() - RECORD_HEADER_LEN;
     let len = u32::try_from(len).map_err(|_| {
         StorageError::Io(
@@ -146,19 +145,17 @@ pub(super) fn put(
         )
     })?;
 
-    record[CHECKED_OFFSET..CHECKED_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
-    let sum = checksum(record);
-    record[8..CHECKED_OFFSET].copy_from_slice(&sum.to_be_bytes());
+    record[RECORD_LEN_OFFSET..RECORD_LEN_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
+    let crc = checksum(record);
+    record[RECORD_CHECKSUM_OFFSET..RECORD_LEN_OFFSET].copy_from_slice(&crc.to_be_bytes());
     Ok(())
 }
 
-/// A record with a valid checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) number: u64,
     /// All earlier batches were persisted when this record was written.
     pub(super) safe: u64,
-    /// The encoded payload with its padding.
     pub(super) batch: &'a [u8],
 }
 
@@ -169,25 +166,24 @@ impl<'a> Record<'a> {
         if head.get_u64() != salt {
             return None;
         }
-        let _sum = head.get_u32();
+        let _crc = head.get_u32();
         let len = head.get_u32();
         RECORD_HEADER_LEN.checked_add(len as usize)
     }
 
-    /// Parses the record at the start of `bytes`, verifying its salt and checksum.
     pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
         if head.get_u64() != salt {
             return None;
         }
 
-        let sum = head.get_u32();
+        let crc = head.get_u32();
         let len = head.get_u32() as usize;
         let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
         if !len.is_multiple_of(ALIGNMENT) {
             return None;
         }
-        if guard!("wal-checksum-mismatch", checksum(record) != sum) && !mutated!(RecordUnchecked) {
+        if guard!("wal-checksum-mismatch", checksum(record) != crc) && !mutated!(RecordUnchecked) {
             return None;
         }
 
@@ -198,7 +194,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// The record's position in the batch sequence; a safety marker sits at `safe`.
+    /// The batch number, or for a safety marker, that of the next batch.
     pub(super) fn place(&self) -> u64 {
         if self.number == SAFETY_MARKER {
             self.safe
@@ -211,7 +207,7 @@ impl<'a> Record<'a> {
         RECORD_HEADER_LEN + self.batch.len()
     }
 
-    /// Copies the batch, so that a long-lived part of it can't pin the read buffer.
+    /// Decodes a copy of the batch, so that a long-lived part of it can't pin the read buffer.
     pub(super) fn payload(&self) -> Result<Payload<'static>, StorageError> {
         let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
         let is_padding = rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0);
@@ -227,8 +223,8 @@ impl<'a> Record<'a> {
 
 fn checksum(record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&record[..8]);
-    hasher.update(&record[CHECKED_OFFSET..]);
+    hasher.update(&record[..RECORD_CHECKSUM_OFFSET]);
+    hasher.update(&record[RECORD_LEN_OFFSET..]);
     hasher.finalize()
 }
 

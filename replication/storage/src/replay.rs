@@ -14,7 +14,6 @@ pub(super) struct Replay {
     next: u64,
     /// The first lost batch with unknown effects. Cleared by the next summary.
     unknown_since: Option<u64>,
-    /// The manifest's summary, until replay reaches or passes it.
     safe_point: Option<SafePoint>,
 }
 
@@ -36,7 +35,6 @@ impl Replay {
         self.unknown_since = None;
     }
 
-    /// The batch number expected next.
     pub(super) fn next(&self) -> u64 {
         self.next
     }
@@ -48,30 +46,35 @@ impl Replay {
         Ok(())
     }
 
-    /// Like `apply`, but leaves `number` as the next batch, for a record that precedes it.
+    /// Applies a record, treating the batches skipped before `number` as lost. Unlike `apply`, this
+    /// leaves `number` as the next batch, as a safety marker requires.
     pub(super) fn apply_before(
         &mut self,
         number: u64,
         payload: &Payload<'_>,
     ) -> Result<(), StorageError> {
         self.apply_safe_point(number);
-        let expected = self.next;
+        let expected_number = self.next;
         self.next = number;
         if self.contents.adopt(payload) {
             self.unknown_since = None;
             return Ok(());
         }
 
-        let has_gap = number > expected;
-        if has_gap && self.unknown_since.is_none() && !self.contents.skip_to(payload.before) {
-            guard!("wal-lost-revision");
-            self.unknown_since = Some(expected);
+        let has_gap = number > expected_number;
+        if has_gap && self.unknown_since.is_none() {
+            let is_bridged = self.contents.skip_to(payload.before);
+            if !is_bridged {
+                guard!("wal-lost-revision");
+                self.unknown_since = Some(expected_number);
+            }
         }
         if self.unknown_since.is_some() {
             self.contents.apply_without_log(&payload.batch);
             return Ok(());
         }
 
+        // Check that the batch leaves no hole in the log, as it stands after its own compaction.
         let batch = &*payload.batch;
         let mut log = &self.contents.stored().log;
         let mut compacted;
@@ -81,8 +84,9 @@ impl Replay {
             log = &compacted;
         }
 
-        let follows = batch.is_repair || (log.base().0 + 1..=log.last() + 1).contains(&batch.first);
-        if !follows && !batch.records.is_empty() {
+        let continues_log =
+            batch.is_repair || (log.base().0 + 1..=log.last() + 1).contains(&batch.first);
+        if !continues_log && !batch.records.is_empty() {
             guard!("wal-batch-leaves-hole");
             return Err(StorageError::Damaged(format!(
                 "batch {number} continues at entry {}, but the log before it ends with entry {}",
@@ -95,7 +99,6 @@ impl Replay {
         Ok(())
     }
 
-    /// Adopts the manifest's summary if it precedes batch `number`.
     fn apply_safe_point(&mut self, number: u64) {
         if let Some(point) = self.safe_point.take_if(|point| point.next <= number) {
             self.contents.adopt(&point.summary);

@@ -41,12 +41,11 @@ pub fn has_data(
         || DiskStorage::inspect(files, path, group, node)?.is_some())
 }
 
-/// Creates the data of `node` in `path` from `backup`, as a member of a new group with the
-/// membership `first`.
+/// Creates the data of `node` in `path` from `backup`, as a member of a new group.
 pub fn restore(
     path: &Path,
     (group, node): (GroupId, NodeId),
-    first: &Membership,
+    initial_membership: &Membership,
     backup: Opened,
     (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, RestoreError> {
@@ -62,7 +61,8 @@ pub fn restore(
         membership,
         meta,
         term,
-    } = Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
+    } = Restored::new(node, initial_membership, &backup.info, &backup.meta)
+        .map_err(RestoreError::Refused)?;
     let identity = Identity {
         group,
         member,
@@ -76,7 +76,6 @@ pub fn restore(
     write_files(path, identity, term, snapshot, config, tables).map_err(RestoreError::Storage)
 }
 
-/// Populates the empty directory `path` with `snapshot` and a WAL that starts in `term`.
 fn write_files(
     path: &Path,
     identity: Identity,
@@ -91,7 +90,7 @@ fn write_files(
         meta,
         mut state,
     } = snapshot;
-    let first = Persist {
+    let first_batch = Persist {
         number: 1,
         hard_state: Some(HardState { term, vote: None }),
         compacted: Some((info.index, info.term)),
@@ -115,7 +114,7 @@ fn write_files(
         snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?
     };
 
-    DiskStorage::create_with(path, identity, Some(&first), config)?;
+    DiskStorage::create_with(path, identity, Some(&first_batch), config)?;
     Ok(restored)
 }
 

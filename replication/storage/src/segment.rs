@@ -3,9 +3,9 @@
 //! Batches are buffered and written as whole pages, so that the OS never has to read a page first.
 //!
 //! A sync is cheap only if it changes neither the file's length nor its block mapping. Otherwise
-//! the file system commits its own journal and waits for other files' dirty data, such as a
-//! gigabyte snapshot. When syncing, we therefore zero-fill segments ahead of time or recycle old
-//! ones. The first segment grows one [`stride`] at a time.
+//! the file system commits its own journal and waits for other files' dirty data. When syncing, we
+//! therefore zero-fill segments ahead of time or recycle old ones. The first segment grows one
+//! [`stride`] at a time.
 //!
 //! # The end of a segment
 //! After the last record come zeros, or stale records with another salt. A power loss may also
@@ -33,14 +33,11 @@ pub(super) struct Segment {
     salt: u64,
     safety: Safety,
     stride: u64,
-    /// File offset of the buffer.
     end: u64,
-    /// Blocks up to this offset are allocated.
-    grown: u64,
+    allocated_len: u64,
     /// `None` unless the file is longer than its records.
     high_water: Option<HighWater>,
     buffer: Vec<u8>,
-    /// A batch was added since the last `persist`.
     is_dirty: bool,
 }
 
@@ -70,7 +67,7 @@ impl Segment {
         let resume = || {
             let segment = Self::at(config.files().open(path, Access::Write)?, salt, end, config)?;
             if leftover > 0 {
-                let zeros_end = end.saturating_add(leftover).min(segment.grown);
+                let zeros_end = end.saturating_add(leftover).min(segment.allocated_len);
                 put_zeros(&*segment.file, end, zeros_end)?;
                 segment.file.sync_data()?;
             }
@@ -79,10 +76,10 @@ impl Segment {
         resume().map_err(io_error)
     }
 
-    /// Everything before `end` must be persisted.
+    /// Creates a writer that appends at `end`. Everything before it must be persisted.
     fn at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
-        let grown = file.size()?;
-        let mut high_water = HighWater::new(salt, grown, end, config.segment_bytes() / 8);
+        let allocated_len = file.size()?;
+        let mut high_water = HighWater::new(salt, allocated_len, end, config.segment_bytes() / 8);
 
         // Without syncs the mark can't stay ahead, so disable any left by an earlier process.
         if config.safety() == Safety::Written
@@ -94,7 +91,7 @@ impl Segment {
         }
 
         Ok(Self {
-            grown,
+            allocated_len,
             high_water,
             file,
             salt,
@@ -119,7 +116,6 @@ impl Segment {
         self.end
     }
 
-    /// Buffers batch `number`, with a claim that all batches before `safe` are persisted.
     pub(super) fn put(
         &mut self,
         number: u64,
@@ -139,7 +135,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes a safety marker. `safe` must be the number of the next batch, which overwrites it.
+    /// Writes a safety marker, stating that all batches are persisted. `safe` is the next batch
+    /// number.
     pub(super) fn mark(
         &mut self,
         safe: u64,
@@ -149,6 +146,7 @@ impl Segment {
             self.is_persisted(),
             "a marker follows only persisted batches"
         );
+
         let end = self.end;
 
         record::put(
@@ -159,13 +157,13 @@ impl Segment {
             safety_marker,
         )?;
 
-        let written = self.write();
+        // Rewind, so that the next batch overwrites the marker.
+        let result = self.write();
         self.buffer.clear();
         self.end = end;
-        written
+        result
     }
 
-    /// Flushes the buffer, and syncs if the policy requires it.
     pub(super) fn persist(&mut self) -> Result<(), StorageError> {
         self.write()?;
         if self.safety == Safety::Synced {
@@ -178,22 +176,23 @@ impl Segment {
         Ok(())
     }
 
+    /// Writes the buffer, padded to a page boundary, extending the file with zeros if needed.
     pub(super) fn write(&mut self) -> Result<(), StorageError> {
         let end = self.len();
         if end == self.end {
             return Ok(());
         }
 
-        let padded = end.next_multiple_of(PAGE);
-        self.buffer.resize((padded - self.end) as usize, 0);
+        let padded_end = end.next_multiple_of(PAGE);
+        self.buffer.resize((padded_end - self.end) as usize, 0);
         let mut write = || {
             if let Some(mark) = &mut self.high_water {
-                mark.raise_for(&*self.file, padded)?;
+                mark.raise_for(&*self.file, padded_end)?;
             }
-            if self.safety == Safety::Synced && padded > self.grown {
-                let grown = padded.next_multiple_of(self.stride);
-                put_zeros(&*self.file, padded, grown)?;
-                self.grown = grown;
+            if self.safety == Safety::Synced && padded_end > self.allocated_len {
+                let new_len = padded_end.next_multiple_of(self.stride);
+                put_zeros(&*self.file, padded_end, new_len)?;
+                self.allocated_len = new_len;
             }
             self.file.write_all_at(&self.buffer, self.end)
         };
@@ -234,12 +233,12 @@ pub(super) fn prepare(
 
         let file = config.files().open(path, Access::Write)?;
         if config.safety() == Safety::Synced {
-            let mut at = file.size()?;
-            while at < len {
-                let to = len.min(at + ZEROS_SYNCED);
-                put_zeros(&*file, at, to)?;
+            let mut start = file.size()?;
+            while start < len {
+                let end = len.min(start + ZEROS_SYNCED);
+                put_zeros(&*file, start, end)?;
                 file.sync_data()?;
-                at = to;
+                start = end;
             }
         }
         Ok(file)

@@ -44,13 +44,11 @@ pub fn free_at_start(
     };
     snapshots.remove_before(newest.index)?;
 
-    // A received snapshot may replace the whole log. That can change the term, so leave it to the
-    // core.
+    // If the snapshot doesn't match the log, it replaces the whole log. That can change the term,
+    // so leave it to the core.
     let mut batch = None;
-    if !guard!(
-        "store-freeing-of-other-log",
-        stored.log.term_at(newest.index) != Some(newest.term)
-    ) {
+    let conflicts_with_log = stored.log.term_at(newest.index) != Some(newest.term);
+    if !guard!("store-freeing-of-other-log", conflicts_with_log) {
         batch = Some(wal.compact_now((newest.index, newest.term))?);
         stored.log.compact((newest.index, newest.term));
         stored.hashes.remove_up_to(newest.index);
@@ -61,14 +59,13 @@ pub fn free_at_start(
     Ok(batch)
 }
 
-/// Whether to preallocate `bytes`. It is only an optimization, so stay well clear of the reserve.
+/// Whether there is space to preallocate `bytes` while staying well clear of the reserve.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files
         .space(path)
         .is_none_or(|space| space.available >= 2 * (space.reserve() + bytes))
 }
 
-/// Removes the spare segment if space is tight.
 pub(crate) fn release_spare(
     files: &Files,
     path: &Path,
@@ -81,8 +78,8 @@ pub(crate) fn release_spare(
     }
 }
 
-/// Removes the ballast if the disk is below the floor. Only for startup, or a process that is
-/// filling the disk would take that space too.
+/// Removes the ballast if the disk is below the floor. This is done only at startup, or another
+/// process that is filling the disk would take that space too.
 pub(crate) fn release_ballast(files: &Files, path: &Path) -> Result<(), StorageError> {
     let is_full = files
         .space(path)
@@ -105,10 +102,10 @@ pub(crate) fn restore_ballast(files: &Files, path: &Path) {
     }
 
     let ballast = path.join(BALLAST);
-    let found = files
+    let current_len = files
         .open(&ballast, Access::Read)
         .and_then(|file| file.size());
-    if found.is_ok_and(|found| found >= len) {
+    if current_len.is_ok_and(|current_len| current_len >= len) {
         return;
     }
 

@@ -25,7 +25,6 @@ use crate::{Archive, ArchiveError, History, Signer};
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 /// Timeout for the final catch-up. Supervisors typically send SIGKILL after 30 s.
 const FINISH_TIME: Duration = Duration::from_secs(10);
-/// Pause while a node loads entries from disk.
 const LOADING_PAUSE: Duration = Duration::from_millis(2);
 
 /// Tuning for an [`Archiver`]. Only tests and the simulator override the defaults.
@@ -110,8 +109,8 @@ pub struct Status {
     pub cluster: Option<ClusterId>,
     /// The last entry written to the archive.
     pub archived: LogIndex,
-    /// Time since everything the leader had executed was last recoverable, or else since startup.
-    /// Stays low while the cluster is idle, and grows while there is no usable base.
+    /// Time since the archive was last up to date and recoverable, or else since startup. Stays low
+    /// while the cluster is idle, and grows while there is no usable base.
     pub age: Duration,
     /// Whether the archive has been up to date since startup, making `age` a real bound.
     pub has_caught_up: bool,
@@ -128,9 +127,9 @@ pub struct Status {
 /// Copies every entry that a cluster executes into an archive.
 ///
 /// The driver locks the directory and calls [`step`](Self::step) in a loop. When
-/// [`start_base`](Self::start_base) returns `true`, it takes a backup through a
-/// [`Staging`](crate::Staging) area. That must run concurrently, on another operator, or a base
-/// that outlasts the nodes' log retention would always leave a gap.
+/// [`start_base`](Self::start_base) returns `true`, the driver takes a backup through a
+/// [`Staging`](crate::Staging) area. It must keep calling `step` meanwhile, using a second operator
+/// for the backup, or the nodes could discard entries before they are fetched.
 pub struct Archiver {
     files: Files,
     directory: PathBuf,
@@ -139,29 +138,24 @@ pub struct Archiver {
     members: Option<Members>,
     following: Option<Following>,
     is_taking_base: bool,
-    /// Start of the current run of failures.
     failing_since: Option<Instant>,
-    /// Origin of [`Status::age`].
     recoverable_at: Instant,
     status: Status,
 }
 
-/// The `requests` addresses of the members.
 #[derive(Debug)]
 struct Members {
     leader: Address,
     others: Vec<Address>,
 }
 
-/// State for one gapless run of entries.
 #[derive(Debug)]
 struct Following {
     tail: Tail,
     schedule: Schedule,
-    /// When the oldest buffered entry was fetched.
     unwritten_since: Option<Instant>,
-    /// The leader position we are catching up to. It is fixed, because with a steady lag we would
-    /// never reach the latest one.
+    /// The leader position we are catching up to. It stays fixed until reached, because with a
+    /// steady lag we would never reach the latest one.
     goal: Option<Moment>,
     /// Everything the leader had executed by this time has been fetched.
     fetched_at: Option<Instant>,
@@ -180,7 +174,6 @@ impl Following {
     }
 }
 
-/// The leader's executed index at a point in time.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
     at: Instant,
@@ -227,14 +220,14 @@ impl Archiver {
     /// Fetches a batch, flushes a segment if one is due, and sleeps if idle. Takes a few seconds at
     /// most.
     ///
-    /// # Errors
-    /// Fails on a persistent error, after trying to flush the buffered entries.
+    /// Transient errors are retried on later calls. Any other error is returned after flushing the
+    /// buffered entries.
     pub fn step<'a>(
         &'a mut self,
         operator: &'a mut Operator<dyn Transport>,
     ) -> BoxFuture<'a, Result<(), ArchiverError>> {
         Box::pin(async move {
-            let started = operator.now();
+            let started_at = operator.now();
             let pause = match self.poll(operator).await {
                 Ok(pause) => {
                     if self.failing_since.take().is_some() {
@@ -252,7 +245,7 @@ impl Archiver {
                         tracing::warn!(%error, "cannot fetch entries; retrying");
                     }
 
-                    let failing_since = *self.failing_since.get_or_insert(started);
+                    let failing_since = *self.failing_since.get_or_insert(started_at);
                     let failing_for = operator.now().since(failing_since);
                     if !is_transient || failing_for >= self.config.outage_max {
                         self.flush()?;
@@ -306,8 +299,8 @@ impl Archiver {
         true
     }
 
-    /// Returns the cluster whose latest entries are believed to be recoverable. The archiver never
-    /// rereads its files, so the driver should verify them periodically.
+    /// Returns the cluster whose latest entries are recoverable, assuming that its files are
+    /// intact. The driver should verify them periodically.
     pub fn recoverable(&self) -> Option<ClusterId> {
         let following = self.following.as_ref()?;
         if !following.schedule.has_base() {
@@ -353,11 +346,11 @@ impl Archiver {
         &mut self,
         operator: &mut Operator<dyn Transport>,
     ) -> Result<bool, ArchiverError> {
-        let started = operator.now();
-        while operator.now().since(started) < FINISH_TIME {
+        let started_at = operator.now();
+        while operator.now().since(started_at) < FINISH_TIME {
             let pause = self.poll(operator).await?;
             if let Some(following) = &self.following
-                && following.fetched_at >= Some(started)
+                && following.fetched_at >= Some(started_at)
             {
                 return Ok(true);
             }
@@ -366,12 +359,12 @@ impl Archiver {
         Ok(false)
     }
 
-    /// Fetches one batch, and returns how long to pause afterwards.
+    /// Fetches one batch, and returns how long to pause.
     async fn poll(
         &mut self,
         operator: &mut Operator<dyn Transport>,
     ) -> Result<Duration, ArchiverError> {
-        // Put back only on success, so that an error forces a new leader search.
+        // The members are put back only on success, so an error forces a new leader search.
         let mut members = match self.members.take() {
             Some(members) => members,
             None => find_members(operator).await?,
@@ -382,10 +375,12 @@ impl Archiver {
         let tail = &self.following.as_ref().expect("it was just started").tail;
         let cluster = tail.cluster();
         let fetched = tail.fetched();
+        let next_index = fetched + 1;
 
         let asked_at = operator.now();
-        let mut batch = ask_leader(operator, members.leader, fetched + 1).await?;
+        let mut batch = ask_leader(operator, members.leader, next_index).await?;
         if batch.cluster != cluster {
+            // Another cluster has taken over the address, so start over.
             self.flush()?;
             self.following = None;
             return Ok(Duration::ZERO);
@@ -398,14 +393,15 @@ impl Archiver {
         }
 
         let leader_status = batch.status.clone();
-        if batch.status.oldest > fetched + 1 {
-            let Some(other) = ask_others(operator, &mut members.others, cluster, fetched + 1).await
-            else {
+        if batch.status.oldest > next_index {
+            // The leader has discarded the entry. If all the others have too, there is a gap.
+            let fallback = ask_others(operator, &mut members.others, cluster, next_index).await;
+            let Some(fallback) = fallback else {
                 self.flush()?;
                 self.start(operator, members.leader, Some(cluster)).await?;
                 return Ok(Duration::ZERO);
             };
-            batch = other;
+            batch = fallback;
         }
         self.members = Some(members);
 
@@ -421,13 +417,13 @@ impl Archiver {
         Ok(self.track_progress(latest, &batch))
     }
 
-    /// Chooses where to start fetching. `compacted` is the cluster, if any, whose nodes have
-    /// already discarded the next entry.
+    /// Chooses where to start fetching. `cluster_with_gap` is set if its nodes have all discarded
+    /// the next entry.
     async fn start(
         &mut self,
         operator: &mut Operator<dyn Transport>,
         leader: Address,
-        compacted: Option<ClusterId>,
+        cluster_with_gap: Option<ClusterId>,
     ) -> Result<(), ArchiverError> {
         let Batch {
             cluster, status, ..
@@ -435,7 +431,7 @@ impl Archiver {
         let term = status
             .previous_term
             .ok_or(OperatorError::Unreadable { address: leader })?;
-        let has_gap = compacted == Some(cluster);
+        let has_gap = cluster_with_gap == Some(cluster);
 
         let archive = Archive::list(&self.files, &self.directory).map_err(ArchiveError::from)?;
         for error in archive.unreadable() {
@@ -452,6 +448,7 @@ impl Archiver {
                 );
             }
         }
+
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
         let history = History::list(&self.files, &self.directory, cluster, bases)
             .map_err(ArchiveError::from)?;
@@ -459,18 +456,16 @@ impl Archiver {
 
         // The oldest base that connects to the leader's log gives the longest range. Failing that,
         // another member may still hold the entries after the newest base.
-        let continued = bases
+        let connected_base = bases
             .iter()
             .find(|base| base.info.index + 1 >= status.oldest);
-        let base = if has_gap {
-            continued
+        let (resumed, base) = if has_gap {
+            (None, connected_base)
         } else {
-            continued.or(bases.last())
-        };
-        let resumed = if has_gap {
-            None
-        } else {
-            Tail::after_segments(&history)?
+            (
+                Tail::after_segments(&history)?,
+                connected_base.or(bases.last()),
+            )
         };
         let tail = match (resumed, base) {
             (Some(tail), _) => tail,
@@ -479,8 +474,8 @@ impl Archiver {
         };
 
         match &self.following {
-            Some(before) if has_gap => {
-                let first = before.tail.fetched() + 1;
+            Some(previous) if has_gap => {
+                let first = previous.tail.fetched() + 1;
                 tracing::warn!(
                     first,
                     last = tail.fetched(),
@@ -503,6 +498,7 @@ impl Archiver {
         Ok(())
     }
 
+    /// Buffers the entries of `batch`, after checking that they continue the archived log.
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
         if let Some(term) = batch.status.previous_term
@@ -526,7 +522,7 @@ impl Archiver {
         Ok(())
     }
 
-    /// Updates `fetched_at`, and returns how long to pause.
+    /// Records how far the archiver has caught up with the leader, and returns how long to pause.
     fn track_progress(&mut self, latest: Moment, batch: &Batch) -> Duration {
         let following = self.following();
         let fetched = following.tail.fetched();
@@ -546,6 +542,7 @@ impl Archiver {
         }
     }
 
+    /// Writes the buffered entries as a segment, and updates the status.
     fn flush(&mut self) -> Result<(), ArchiveError> {
         let Some(following) = &mut self.following else {
             return Ok(());
@@ -589,20 +586,21 @@ impl fmt::Debug for Archiver {
 async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members, OperatorError> {
     // A restored cluster may have taken over the addresses.
     operator.forget_cluster();
+
     let report = operator.members(SEARCH_TIME).await?;
     let (_, leader) = report.leader().ok_or(OperatorError::NoLeader {
         epoch: report.membership.epoch,
     })?;
 
     let leader = leader.addresses.requests;
-    let all = report
+    let addresses = report
         .membership
         .members
         .values()
         .map(|member| member.addresses.requests);
     Ok(Members {
         leader,
-        others: all.filter(|address| *address != leader).collect(),
+        others: addresses.filter(|address| *address != leader).collect(),
     })
 }
 
@@ -620,7 +618,8 @@ async fn ask_leader(
     }
 }
 
-/// Fetches from a member that still holds `first`, and moves it to the front of `others`.
+/// Fetches entries from a member that still holds `first`, and moves that member to the front of
+/// `others` so that it is asked first next time.
 async fn ask_others(
     operator: &mut Operator<dyn Transport>,
     others: &mut [Address],

@@ -10,7 +10,6 @@ use super::tail::Tail;
 use crate::History;
 use crate::history::written_at;
 
-/// Cap on the backoff, as a multiple of the initial one.
 const BACKOFF_FACTOR_MAX: u32 = 64;
 
 #[derive(Debug)]
@@ -20,7 +19,6 @@ pub(super) struct Schedule {
     /// Where the tail started. There are no gaps after this entry.
     start: LogIndex,
     bytes_since_base: u64,
-    /// See [`LogStatus::base_min`](hovercraft_core::admin::LogStatus::base_min).
     base_min: LogIndex,
     failures: u32,
     retry_at: Instant,
@@ -56,12 +54,11 @@ impl Schedule {
         }
     }
 
-    /// Whether a replay from some base reaches the tail.
     pub(super) fn has_base(&self) -> bool {
         self.base.is_some()
     }
 
-    /// Forgets the base. Its replacement must be at `start` or later.
+    /// Forgets the base, and accepts only a replacement at index `start` or later.
     pub(super) fn discard_base(&mut self, start: LogIndex) {
         self.base = None;
         self.start = start;
@@ -75,7 +72,6 @@ impl Schedule {
         self.base_min = self.base_min.max(index);
     }
 
-    /// Returns the reason for taking a base now, if any.
     pub(super) fn reason(
         &self,
         now: Instant,
@@ -102,7 +98,7 @@ impl Schedule {
         }
     }
 
-    /// Records a new backup, ignoring one that predates the tail, as a resumed download may.
+    /// Records a new base, unless it predates the tail, which can happen with a resumed download.
     pub(super) fn succeeded(&mut self, backup: &Backup, tail: &Tail) {
         self.failures = 0;
         if backup.info.index < self.start {
@@ -119,7 +115,7 @@ impl Schedule {
         self.bytes_since_base = 0;
     }
 
-    /// Backs off, because each attempt costs the leader a snapshot.
+    /// Delays the next attempt exponentially, because each one costs the leader a snapshot.
     pub(super) fn failed(&mut self, now: Instant, first_backoff: Duration) {
         let factor = 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
         self.retry_at = now + first_backoff * factor;

@@ -23,19 +23,16 @@ const HASHES_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct Tail {
     directory: PathBuf,
-    /// Header of the next segment. While it is empty, `last` is `first - 1`.
     header: Header,
-    /// Term of the last fetched entry.
     term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
-    /// The leader's clock as of `header.exact_from - 1`, if we only estimated the times up to
-    /// there.
+    /// The leader's clock at entry `header.exact_from - 1`. Set if the times before it are
+    /// estimates.
     exact_clock: Option<LogClock>,
 }
 
 impl Tail {
-    /// Continues after the last segment of `history`, if any.
     pub(super) fn after_segments(history: &History) -> Result<Option<Self>, ArchiveError> {
         let Some(file) = history.last_segment() else {
             return Ok(None);
@@ -53,13 +50,13 @@ impl Tail {
         Ok(Some(tail))
     }
 
-    /// Continues after `base`, given the leader's `status`.
+    /// Continues after `base`. If the leader has executed later entries, their times are estimated.
     pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
         if base.info.index == status.executed {
             return Self::new(history, base.info.index, base.info.term, status.clock);
         }
 
-        // The clock's current floor would mask the times of older entries.
+        // Lower the clock's floor, which would otherwise hide the times of the older entries.
         let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
         let agreed = AgreedClock {
             floor,
@@ -72,6 +69,7 @@ impl Tail {
         tail
     }
 
+    /// Creates an empty tail that continues after the entry at `index`.
     pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
         let header = Header {
             cluster: history.cluster().0,
@@ -96,12 +94,10 @@ impl Tail {
         ClusterId(self.header.cluster)
     }
 
-    /// Index of the last fetched entry.
     pub(super) fn fetched(&self) -> LogIndex {
         self.header.last
     }
 
-    /// Index of the last entry before the buffered ones.
     pub(super) fn written(&self) -> LogIndex {
         self.header.first - 1
     }
@@ -118,7 +114,6 @@ impl Tail {
         self.records.len()
     }
 
-    /// Collects revoked keys and state hashes from the leader's status.
     pub(super) fn observe(&mut self, status: &LogStatus) {
         self.header.revoked.clone_from(&status.revoked);
 
@@ -145,27 +140,26 @@ impl Tail {
         if self.records.is_empty() {
             self.header.first_time_ns = self.time().as_nanos();
         }
-        if let Some(parts) = status.skips.get(&self.header.last) {
-            self.header.skips.insert(self.header.last, *parts);
+        if let Some(skip_bits) = status.skips.get(&self.header.last) {
+            self.header.skips.insert(self.header.last, *skip_bits);
         }
 
         self.records.extend_from_slice(&record.head());
         self.records.extend_from_slice(&record.body);
     }
 
-    /// Writes any buffered entries as a segment.
     pub(super) fn write(&mut self, files: &Files, signer: &dyn Signer) -> Result<(), ArchiveError> {
         if self.records.is_empty() {
             return Ok(());
         }
 
-        let covered = self
+        let hash_count = self
             .hashes
             .partition_point(|hash| hash.index() <= self.header.last);
-        self.header.hashes = self.hashes.range(..covered).copied().collect();
+        self.header.hashes = self.hashes.range(..hash_count).copied().collect();
         SegmentFile::write(files, &self.directory, &self.header, &self.records, signer)?;
 
-        self.hashes.drain(..covered);
+        self.hashes.drain(..hash_count);
         self.records.clear();
         self.header.skips.clear();
         self.header.first = self.header.last + 1;
@@ -173,18 +167,19 @@ impl Tail {
         Ok(())
     }
 
+    /// Returns the cluster's clock after `record`, which must be the next entry.
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // Entries from a newer release may not parse, but are archived anyway.
         let clock = self.header.clock;
         let computed =
             Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
 
-        // The estimate runs early if a correction before the base has paused the clock.
+        // Switch to the leader's exact clock once we reach its entry. The estimate is early if a
+        // correction before the base paused the clock.
         let index = self.fetched() + 1;
+        let is_last_estimated = index + 1 == self.header.exact_from;
         match self.exact_clock {
-            Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => {
-                exact
-            }
+            Some(exact) if is_last_estimated && exact.now() >= computed.now() => exact,
             _ => computed,
         }
     }

@@ -1,18 +1,17 @@
 //! Size-tiered compaction, which bounds the runs a read must search and reclaims deleted data.
 //!
-//! Ten runs of similar size are merged into one, and all runs are merged once they weigh 1.5 times
-//! the live data. Each entry is thus written about five times, and the files stay under twice the
-//! data size. If disk space is tight, a full merge starts as soon as garbage exceeds
-//! [`garbage_max`].
+//! Ten runs of similar size are merged into one, and all runs are merged once they take 1.5 times
+//! the space of the live data. Each entry is thus written about five times, and the files stay
+//! under twice the data size.
 //!
 //! Tombstones slow down scans long before they take up much space. As in LevelDB's seek compaction,
-//! the newest runs are therefore also merged once scans have [wasted](Run::wasted) what the merge
-//! costs. Every merge drops tombstones that shadow nothing, so a queue never has to be merged with
-//! the bulk data below it.
+//! the newest runs are therefore also merged once scans have [wasted](Run::wasted) more work than
+//! the merge costs. Every merge drops tombstones that shadow nothing, so this needn't involve the
+//! older runs.
 //!
-//! Merges advance in *steps*, like ScyllaDB's incremental compaction. Each step writes one file and
-//! removes the inputs it has passed, so a merge needs little space, a crash loses only one step,
-//! and long merges don't delay short ones.
+//! Merges advance in *steps*, as in ScyllaDB's incremental compaction. Each step writes one file
+//! and removes the inputs it has passed, so a merge needs little space and long merges don't delay
+//! short ones.
 
 use std::ops::{Bound, Range};
 use std::sync::Arc;
@@ -30,17 +29,12 @@ const GROWTH_MIN: u64 = 5;
 /// At this many runs, we merge even dissimilar ones. Above it, commits wait.
 const RUNS_MAX: usize = 32;
 
-/// Space amplification, in percent, above which all runs are merged.
 const MERGED_AT: u64 = 150;
-/// Space amplification above which commits also wait.
 const DELAYED_AT: u64 = 170;
-/// Bytes of garbage not worth a merge.
 const GARBAGE_IGNORED: u64 = 256 << 10;
 
-/// Smallest file that a step cuts on a nearly full disk.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 
-/// Cap on the tombstones kept without a lookup after finding a needed one.
 const UNCHECKED_MAX: u32 = 255;
 
 /// Total weight as a percentage of the live weight; 0 if that is unknown or there is nothing to
@@ -53,8 +47,8 @@ fn amplification(runs: &Runs) -> u64 {
     }
 }
 
-/// Garbage may take a third of the free space above the reserve. The rest absorbs commits and WAL
-/// writes until a merge has freed it.
+/// Returns the garbage tolerated before a full merge: about a third of the free space above the
+/// reserve. The rest absorbs commits and WAL writes during the merge.
 fn garbage_max(space: DiskSpace) -> u64 {
     let above_reserve = space.available.saturating_sub(space.reserve());
     // Without some allowance here, every checkpoint below the reserve would rewrite all data.
@@ -69,66 +63,67 @@ fn garbage(runs: &Runs) -> u64 {
     runs.weight().saturating_sub(runs.live_weight())
 }
 
-/// Whether the disk is so full that garbage forces a full merge.
 pub(super) fn crowds_disk(runs: &Runs, space: DiskSpace) -> bool {
     runs.runs.len() > 1 && garbage(runs) > garbage_max(space)
 }
 
-/// Compaction steps that a commit must wait for. Grows with the backlog, for gradual backpressure.
+/// Returns how many compaction steps a commit must wait for. This grows with the backlog, for
+/// gradual backpressure.
 pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
     if space.available < space.reserve() {
         return u64::MAX;
     }
 
-    let mut by_space = 0;
+    let mut steps_for_space = 0;
     if crowds_disk(runs, space) {
         // At this pace, all files are merged before commits add another `tolerated` bytes. Narrowed
         // merges take several passes, so we also scale with the garbage.
         let tolerated = garbage_max(space) as f64;
         let pace = runs.files().count() as f64 * commit_bytes as f64 / tolerated;
-        by_space = (pace * garbage(runs) as f64 / tolerated) as u64;
+        steps_for_space = (pace * garbage(runs) as f64 / tolerated) as u64;
     }
 
-    let by_garbage = amplification(runs)
-        .saturating_sub(DELAYED_AT)
-        .div_ceil(4)
-        .min(8);
-    let by_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
-    by_space.max(by_garbage).max(by_runs)
+    let excess_percent = amplification(runs).saturating_sub(DELAYED_AT);
+    let steps_for_garbage = excess_percent.div_ceil(4).min(8);
+    let steps_for_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
+    steps_for_space.max(steps_for_garbage).max(steps_for_runs)
 }
 
 /// Picks consecutive runs to merge, avoiding the `busy` ids (pinned or already being merged).
 pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Range<usize>> {
     let count = runs.runs.len();
-    let has_garbage = amplification(runs) > MERGED_AT || crowds_disk(runs, space);
-    if has_garbage && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
-        // Start nothing else meanwhile, or the runs would never all be free.
-        if !busy.is_empty() {
+    let needs_full_merge = amplification(runs) > MERGED_AT || crowds_disk(runs, space);
+    if needs_full_merge {
+        if busy.is_empty() {
+            return Some(0..count);
+        }
+        // Let the other merges finish first, or the runs would never all be free.
+        if count < RUNS_MAX && !is_bottom_busy(runs, busy) {
             return None;
         }
-        return Some(0..count);
     }
 
     let weights: Vec<u64> = runs.runs.iter().map(Run::weight).collect();
-    let sum = |window: &Range<usize>| weights[window.clone()].iter().sum::<u64>();
-    let windows = (0..count)
-        .flat_map(|start| (start + SIMILAR_RUNS_MIN..=count).map(move |end| start..end))
-        .filter(|window| {
-            runs.runs[window.clone()]
-                .iter()
-                .all(|run| !busy.contains(&run.id))
-        });
+    let total_weight = |window: &Range<usize>| weights[window.clone()].iter().sum::<u64>();
+    let is_free = |window: &Range<usize>| {
+        runs.runs[window.clone()]
+            .iter()
+            .all(|run| !busy.contains(&run.id))
+    };
     let is_similar = |window: &Range<usize>| {
         weights[window.clone()]
             .iter()
-            .all(|weight| weight * GROWTH_MIN <= sum(window))
+            .all(|weight| weight * GROWTH_MIN <= total_weight(window))
     };
+    let windows = (0..count)
+        .flat_map(|start| (start + SIMILAR_RUNS_MIN..=count).map(move |end| start..end))
+        .filter(is_free);
 
     if let Some(window) = windows.clone().filter(is_similar).max_by_key(Range::len) {
         return Some(window);
     }
     if count >= RUNS_MAX
-        && let Some(cheapest) = windows.min_by_key(sum)
+        && let Some(cheapest) = windows.min_by_key(total_weight)
     {
         return Some(cheapest);
     }
@@ -140,20 +135,19 @@ fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = GARBAGE_IGNORED;
     let mut wasted = 0;
     let mut window = None;
-    for (at, run) in runs.runs.iter().enumerate() {
+    for (position, run) in runs.runs.iter().enumerate() {
         if busy.contains(&run.id) {
             break;
         }
         cost += run.weight();
         wasted += run.wasted();
         if run.wasted() > 0 && wasted > cost {
-            window = Some(0..at + 1);
+            window = Some(0..position + 1);
         }
     }
     window
 }
 
-/// Working space shared by all merges.
 pub(super) fn merge_budget(space: DiskSpace) -> u64 {
     space
         .available
@@ -164,10 +158,10 @@ pub(super) fn merge_budget(space: DiskSpace) -> u64 {
 /// Peak extra disk space for merging `window`: one output file, plus one file per input run, since
 /// a file is deleted only after its last key.
 pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) -> u64 {
-    let largest = runs.runs[window]
+    let largest_files = runs.runs[window]
         .iter()
         .filter_map(|run| run.files.iter().map(|file| file.info().len).max());
-    (file_bytes + largest.sum::<u64>()).min(runs.live_weight())
+    (file_bytes + largest_files.sum::<u64>()).min(runs.live_weight())
 }
 
 /// Trims the heavier end of `window` until it fits `budget` or is down to two runs. Each such merge
@@ -233,7 +227,6 @@ impl Merge {
         self.inputs.iter().any(|id| runs.contains(id))
     }
 
-    /// Ids of the input and output runs, which no other merge may use.
     pub(super) fn runs(&self) -> impl Iterator<Item = u64> {
         self.inputs.iter().copied().chain([self.output])
     }
@@ -243,10 +236,11 @@ impl Merge {
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let live = tree.newest().live.clone();
         let file_bytes = tree.file_bytes();
-        let written_max = file_bytes
+        let output_weight_max = file_bytes
             .min(tree.directory().usable(Purpose::Working) / 2)
             .max(STEP_BYTES_MIN.min(file_bytes));
-        let is_live = |key: &[u8]| {
+        let input_weight_max = 4 * file_bytes;
+        let is_table_live = |key: &[u8]| {
             let prefix = key.first_chunk().expect("every key starts with a table id");
             let table = u64::from_be_bytes(*prefix);
             live.as_ref()
@@ -256,15 +250,18 @@ impl Merge {
             Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
 
         let mut writer = None::<FileWriter>;
-        let mut read = 0;
-        let mut last = None;
+        let mut input_weight = 0;
+        let mut last_key = None;
         let is_complete = loop {
             let Some(entry) = self.entries.next()? else {
                 break true;
             };
-            read += entry.weight();
-            last = Some(entry.key.clone());
-            if is_live(&entry.key) && (entry.value.is_some() || tombstones.must_keep(&entry.key)?) {
+            input_weight += entry.weight();
+            last_key = Some(entry.key.clone());
+
+            let should_keep = is_table_live(&entry.key)
+                && (entry.value.is_some() || tombstones.must_keep(&entry.key)?);
+            if should_keep {
                 let writer = match &mut writer {
                     Some(writer) => writer,
                     None => writer.insert(FileWriter::create(tree.directory(), Purpose::Working)?),
@@ -277,8 +274,8 @@ impl Merge {
             }
             let is_full = writer
                 .as_ref()
-                .is_some_and(|writer| writer.weight() >= written_max);
-            if is_full || read >= 4 * file_bytes {
+                .is_some_and(|writer| writer.weight() >= output_weight_max);
+            if is_full || input_weight >= input_weight_max {
                 break false;
             }
         };
@@ -290,21 +287,23 @@ impl Merge {
 
         tree.update(|runs| {
             self.add_output(&mut runs.runs, file.as_ref());
-            for run in &mut runs.runs {
-                if !self.inputs.contains(&run.id) {
-                    continue;
-                }
-                if let Some(last) = &last
-                    && last[..] > run.moved[..]
-                {
-                    run.moved = last.to_vec();
-                }
-                run.files
-                    .retain(|file| !is_complete && file.info().last_key > run.moved);
-            }
-            runs.runs.retain(|run| !run.files.is_empty());
+            self.trim_inputs(&mut runs.runs, last_key.as_deref(), is_complete);
         })?;
         Ok(is_complete)
+    }
+
+    /// Removes the input files that end at or before `last_key`, or all of them if `is_complete`.
+    fn trim_inputs(&self, runs: &mut Vec<Run>, last_key: Option<&[u8]>, is_complete: bool) {
+        for run in runs.iter_mut().filter(|run| self.inputs.contains(&run.id)) {
+            if let Some(last_key) = last_key
+                && last_key > &run.moved[..]
+            {
+                run.moved = last_key.to_vec();
+            }
+            run.files
+                .retain(|file| !is_complete && file.info().last_key > run.moved);
+        }
+        runs.retain(|run| !run.files.is_empty());
     }
 
     /// Appends `file` to the output run, creating that run if needed.
@@ -316,15 +315,16 @@ impl Merge {
 
         let mut output = Run::new(self.output, Vec::new());
         output.files.extend(file.cloned());
-        let oldest = runs.iter().rposition(|run| self.inputs.contains(&run.id));
-        runs.insert(oldest.map_or(runs.len(), |at| at + 1), output);
+        let oldest_input = runs.iter().rposition(|run| self.inputs.contains(&run.id));
+        let position = oldest_input.map_or(runs.len(), |oldest| oldest + 1);
+        runs.insert(position, output);
     }
 }
 
 /// Decides which tombstones still shadow a value in an older run.
 ///
 /// Confirming a Bloom filter hit costs a disk read. Needed tombstones tend to cluster, so each one
-/// doubles the number kept without a lookup.
+/// found doubles the number of following tombstones that are kept without a lookup.
 struct Tombstones {
     older: Runs,
     unchecked_left: u32,

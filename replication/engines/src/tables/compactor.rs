@@ -11,11 +11,10 @@ use super::compaction::{self, Merge};
 use super::runs::{Run, Runs};
 use super::tree::Tree;
 
-/// Bounds the wait for reads of a replaced version. Anything longer-lived is a view.
+/// Bounds the wait for reads of a replaced version. A version that lives longer counts as a view.
 const READ_POLLS_MAX: u32 = 200;
 const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Merges runs until the tree is closed or fails.
 pub(super) fn run(tree: &Tree) {
     let mut compactor = Compactor::default();
     while !tree.is_closing() {
@@ -41,7 +40,7 @@ struct Compactor {
 }
 
 impl Compactor {
-    /// Whether releasing a pin might unblock more work.
+    /// Whether there may be more work once a view releases its files.
     fn is_paused(&self) -> bool {
         !self.merges.is_empty() || !self.views.is_empty()
     }
@@ -53,22 +52,21 @@ impl Compactor {
         let space = tree.directory().space();
         let pinned = self.pinned_runs(&runs, space);
 
-        // Another process may have taken the space these merges counted on. Finished steps are
-        // kept.
+        // Abandon the merges if another process has taken their space. Finished steps are kept.
         let budget = compaction::merge_budget(space);
-        let inputs: usize = self.merges.iter().map(Merge::input_count).sum();
-        if space.available < space.reserve() && self.working_space() > budget && inputs > 2 {
+        let input_count: usize = self.merges.iter().map(Merge::input_count).sum();
+        if space.available < space.reserve() && self.working_space() > budget && input_count > 2 {
             self.merges.clear();
         }
 
         let merging = self.merges.iter().flat_map(Merge::runs);
         let busy: Vec<_> = merging.chain(pinned.iter().copied()).collect();
-        if let Some(wanted) = compaction::choose(&runs, &busy, space) {
+        if let Some(candidate) = compaction::choose(&runs, &busy, space) {
             let file_bytes = tree.file_bytes();
-            let left = budget.saturating_sub(self.working_space());
-            let window = compaction::narrow(&runs, wanted, file_bytes, left);
+            let budget_left = budget.saturating_sub(self.working_space());
+            let window = compaction::narrow(&runs, candidate, file_bytes, budget_left);
             let needed = compaction::working_space(&runs, window.clone(), file_bytes);
-            if needed <= left || self.merges.is_empty() {
+            if needed <= budget_left || self.merges.is_empty() {
                 let output = tree.directory().new_number();
                 self.merges
                     .push_front(Merge::new(&runs, window, output, needed)?);
@@ -77,14 +75,15 @@ impl Compactor {
         // This version would pin the files that the step replaces.
         drop(runs);
 
-        let next = self
+        let runnable = self
             .merges
             .iter()
             .position(|merge| !merge.reads_any(&pinned));
-        let Some(mut merge) = next.and_then(|at| self.merges.remove(at)) else {
+        let Some(mut merge) = runnable.and_then(|position| self.merges.remove(position)) else {
             return Ok(false);
         };
-        if !merge.step(tree)? {
+        let is_complete = merge.step(tree)?;
+        if !is_complete {
             self.merges.push_back(merge);
         }
         Ok(true)
@@ -94,8 +93,8 @@ impl Compactor {
         self.merges.iter().map(Merge::working_space).sum()
     }
 
-    /// Updates `views`. If space is tight, first waits for ordinary reads to release the files that
-    /// the last step replaced.
+    /// Records the replaced versions that are still in use. If space is tight, first waits briefly
+    /// for ordinary reads to release them.
     fn find_views(&mut self, tree: &Tree) {
         let replaced = tree.take_replaced();
         let is_used = |version: &Weak<Runs>| version.strong_count() > 0;
@@ -112,24 +111,24 @@ impl Compactor {
         self.views.retain(is_used);
     }
 
-    /// Ids of the runs to leave alone. Merging pinned files only duplicates them, so it has to wait
-    /// unless the copy fits.
+    /// Returns the runs that must not be merged now. Merging files that a view still uses
+    /// duplicates them, so it's allowed only if the copy fits.
     fn pinned_runs(&self, runs: &Runs, space: DiskSpace) -> Vec<u64> {
-        let mut numbers = BTreeSet::new();
+        let mut files_in_use = BTreeSet::new();
         for view in self.views.iter().filter_map(Weak::upgrade) {
-            numbers.extend(view.files().map(|file| file.info().number));
+            files_in_use.extend(view.files().map(|file| file.info().number));
         }
 
         let is_pinned = |run: &&Run| {
             run.files
                 .iter()
-                .any(|file| numbers.contains(&file.info().number))
+                .any(|file| files_in_use.contains(&file.info().number))
         };
         let pinned = runs.runs.iter().filter(is_pinned);
 
         let pinned_weight: u64 = pinned.clone().map(Run::weight).sum();
-        let copy = pinned_weight.min(runs.live_weight());
-        if fits_copy(space, copy) {
+        let copy_bytes = pinned_weight.min(runs.live_weight());
+        if fits_copy(space, copy_bytes) {
             Vec::new()
         } else {
             pinned.map(|run| run.id).collect()

@@ -30,12 +30,10 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// that a node starting on a full disk can still merge.
 const WAL_MARGIN_MAX: u64 = 1 << 20;
 
-/// Determines whether a write may use the [floor](DiskSpace::floor).
+/// Only `Working` writes (checkpoints and merges) may use the [floor](DiskSpace::floor).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A checkpoint or merge, which may.
     Working,
-    /// A snapshot import, which may not.
     Import,
 }
 
@@ -46,13 +44,12 @@ pub(super) struct Directory {
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
     last_number: AtomicU64,
-    /// Bytes added by the current checkpoint and merges.
     working_space: Mutex<u64>,
 }
 
 impl Directory {
-    /// Creates and locks the directory. A read-only trial run locks it too, so that it can't read
-    /// the files of a running node.
+    /// Opens and locks the directory, even if read-only, so that a running node's files aren't
+    /// read.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,
@@ -125,12 +122,11 @@ impl Directory {
         self.path.join(format!("{number:010}{SUFFIX}"))
     }
 
-    /// Lists the numbers of all sorted files, ignoring anything else.
     pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
         let names = files()
             .list(&self.path)
             .map_err(|error| io_error_at(&self.path, error))?;
-        let own_number = |name: &String| {
+        let parse_number = |name: &String| {
             let number: u64 = name.strip_suffix(SUFFIX)?.parse().ok()?;
             // No tree gets near this limit, which keeps the next number from overflowing.
             if !self.file_path(number).ends_with(name) || number > u64::MAX / 2 {
@@ -138,14 +134,14 @@ impl Directory {
             }
             Some(number)
         };
-        Ok(names.iter().filter_map(own_number).collect())
+        Ok(names.iter().filter_map(parse_number).collect())
     }
 
     pub(super) fn new_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// A disk that reports no size counts as unlimited.
+    /// Measures the disk space, treating a disk that reports no size as unlimited.
     pub(super) fn space(&self) -> DiskSpace {
         #[cfg(test)]
         if let Some(space) = super::tests::space::measure(&self.path) {
@@ -157,14 +153,13 @@ impl Directory {
         })
     }
 
-    /// Bytes still writable for `purpose`.
     pub(super) fn usable(&self, purpose: Purpose) -> u64 {
         let space = self.space();
-        let kept = match purpose {
+        let reserved = match purpose {
             Purpose::Working => WAL_MARGIN_MAX.min(space.floor() / 16),
             Purpose::Import => space.floor(),
         };
-        space.available.saturating_sub(kept)
+        space.available.saturating_sub(reserved)
     }
 
     pub(super) fn check_space(&self, bytes: u64, purpose: Purpose) -> Result<(), StorageError> {
@@ -184,12 +179,10 @@ impl Directory {
         self.change_working_space(|used| used + bytes);
     }
 
-    /// Returns working space that was freed or never used.
     pub(super) fn release(&self, bytes: u64) {
         self.change_working_space(|used| used.saturating_sub(bytes));
     }
 
-    /// Reclassifies all working space as ordinary data.
     pub(super) fn reset_working_space(&self) {
         self.change_working_space(|_| 0);
     }
@@ -204,6 +197,7 @@ impl Directory {
         self.activity.replace_working_space(before, *used);
     }
 
+    /// Runs a write operation and converts its error. Tests inject faults here.
     pub(super) fn writing<T>(
         &self,
         write: impl FnOnce() -> lsm_tree::Result<T>,
@@ -216,17 +210,14 @@ impl Directory {
         })
     }
 
-    /// Atomically and durably replaces the manifest.
-    ///
-    /// After [`StorageError::Full`] the old one is intact; after other errors, either may be on
-    /// disk.
+    /// Atomically and durably replaces the manifest. After [`StorageError::Full`] the old one is
+    /// intact; after other errors, either may be on disk.
     pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
-        // The old manifest stays until the new one is complete.
         let len = (bytes.len() as u64).next_multiple_of(PAGE);
         self.claim(len);
-        let replaced = self.replace_manifest(bytes);
+        let result = self.replace_manifest(bytes);
         self.release(len);
-        replaced
+        result
     }
 
     fn replace_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
@@ -242,6 +233,7 @@ impl Directory {
     }
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {
+        // Lets tests inject a fault.
         self.writing(|| Ok(()))?;
         files().sync_directory(&self.path)
     }

@@ -2,10 +2,10 @@
 //!
 //! A block's checksum doesn't cover its position, so after a lost write the disk may return an
 //! intact block from a deleted file. To detect that, entries carry consecutive sequence numbers
-//! from a random start, which every read checks. A key is absent only if it falls between two
-//! consecutive entries, or the index or filter rules it out. Those blocks have no sequence numbers,
-//! but their checksums match only at the exact offset, so each file starts with *padding* of random
-//! length.
+//! from a random start, which every read checks.
+//!
+//! Index and filter blocks have no sequence numbers, but their checksums match only at the exact
+//! offset, so each file starts with *padding* of random length.
 
 use std::ops::{Bound, Range};
 use std::os::unix::fs::FileExt as _;
@@ -68,7 +68,6 @@ pub(super) fn joined(start: &[u8], end: &[u8]) -> Slice {
     [start, end].concat().into()
 }
 
-/// A file's record in the manifest.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct FileInfo {
     pub(super) number: u64,
@@ -76,9 +75,7 @@ pub(super) struct FileInfo {
     pub(super) len: u64,
     /// XXH3 of the whole file.
     pub(super) checksum: u128,
-    /// CRC-32 of the [footer](FOOTER_LEN).
     footer: u32,
-    /// Total [weight](Entry::weight) of the entries.
     pub(super) weight: u64,
     pub(super) first_key: Vec<u8>,
     pub(super) last_key: Vec<u8>,
@@ -118,23 +115,23 @@ impl SortedFile {
         self.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
-    /// `key` must be within the file's key range, and `hash` its [`hash_of`].
+    /// Looks up `key`, which must be within the file's key range. `hash` is its [`hash_of`].
     pub(super) fn get(
         self: &Arc<Self>,
         key: &[u8],
         hash: u64,
     ) -> Result<Option<Entry>, StorageError> {
         if key.len() < LONG_KEY {
-            let blocks = self.metrics.data_block_load_count();
+            let loads_before = self.metrics.data_block_load_count();
             match self.call(|| self.table()?.get(key, SeqNo::MAX, hash))? {
                 Some(item) => return self.decode(item).map(Some),
-                // The filter ruled the key out. A concurrent block load only costs us the slow
-                // path.
-                None if self.metrics.data_block_load_count() == blocks => return Ok(None),
+                // No data block was loaded, so the filter or index ruled the key out.
+                None if self.metrics.data_block_load_count() == loads_before => return Ok(None),
                 None => {}
             }
         }
 
+        // A scan checks the sequence numbers, which proves that a missing key is really absent.
         for entry in self.entries_from(Bound::Included(key.into()), Direction::Forward)? {
             let entry = entry?;
             match entry.key[..].cmp(key) {
@@ -163,16 +160,17 @@ impl SortedFile {
             });
         };
 
-        // A forward scan needs the stored keys from `cut` up, a reverse scan those below it.
-        let cut: Slice = match direction {
+        // A forward scan needs the stored keys from `split_key` up, a reverse scan those below it.
+        let split_key: Slice = match direction {
             Direction::Forward => key[..key.len().min(LONG_KEY)].into(),
             Direction::Reverse if key.len() < LONG_KEY => joined(key, &[0]),
             Direction::Reverse => joined(&key[..LONG_KEY], &[0xff; 8]),
         };
-        let mut below = table.range(..cut.clone()).rev();
-        let mut above = table.range(cut..);
+        let mut below = table.range(..split_key.clone()).rev();
+        let mut above = table.range(split_key..);
 
-        // Check against the other side, or a foreign block at the cut could hide entries.
+        // Take the expected sequence number from the entry on the other side of the split.
+        // Otherwise, a misplaced block right there could hide entries.
         let neighbor = self.call(|| match direction {
             Direction::Forward => below.next().transpose(),
             Direction::Reverse => above.next().transpose(),
@@ -181,17 +179,17 @@ impl SortedFile {
 
         Ok(match direction {
             Direction::Forward => {
-                let next = neighbor.map_or(seqnos.start, |seqno| seqno + 1);
-                self.checked(Box::new(above), next, direction)
+                let first_seqno = neighbor.map_or(seqnos.start, |seqno| seqno + 1);
+                self.checked(Box::new(above), first_seqno, direction)
             }
             Direction::Reverse => {
-                let next = neighbor.unwrap_or(seqnos.end) - 1;
-                self.checked(Box::new(below), next, direction)
+                let first_seqno = neighbor.unwrap_or(seqnos.end) - 1;
+                self.checked(Box::new(below), first_seqno, direction)
             }
         })
     }
 
-    /// A full scan for compaction, bypassing the block cache.
+    /// Scans the whole file, bypassing the block cache.
     pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
         let scanner = self.call(|| self.table()?.scan())?;
         Ok(self.checked(
@@ -201,16 +199,16 @@ impl SortedFile {
         ))
     }
 
-    /// Decodes `items`, checking that their sequence numbers are consecutive from `next`.
+    /// Decodes `items` and skips the padding, checking that the sequence numbers are consecutive.
     fn checked(
         self: &Arc<Self>,
         mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
-        mut next: SeqNo,
+        mut next_seqno: SeqNo,
         direction: Direction,
     ) -> Entries {
         let file = Arc::clone(self);
         let entries = std::iter::from_fn(move || {
-            if !file.info.seqnos.contains(&next) {
+            if !file.info.seqnos.contains(&next_seqno) {
                 return None;
             }
             let item = match file.call(|| items.next().transpose()) {
@@ -218,10 +216,10 @@ impl SortedFile {
                 Err(error) => return Some(Err(error)),
             };
 
-            let expected = next;
-            next = match direction {
-                Direction::Forward => next + 1,
-                Direction::Reverse => next - 1,
+            let expected = next_seqno;
+            next_seqno = match direction {
+                Direction::Forward => next_seqno + 1,
+                Direction::Reverse => next_seqno - 1,
             };
             Some(match item {
                 Some(item) if item.key.seqno == expected => file.decode(item),
@@ -238,7 +236,6 @@ impl SortedFile {
         Ok(item.key.seqno)
     }
 
-    /// The inverse of [`encode`].
     fn decode(&self, item: InternalValue) -> Result<Entry, StorageError> {
         self.seqno_of(&item)?;
 
@@ -254,17 +251,19 @@ impl SortedFile {
             });
         }
 
-        let split = || {
-            let (len, rest) = item.value.split_first_chunk()?;
-            let (suffix, rest) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
+        // See `encode` for the layout of a long key's value.
+        let decode_long = || {
+            let (suffix_len, rest) = item.value.split_first_chunk()?;
+            let (suffix, rest) = rest.split_at_checked(u32::from_be_bytes(*suffix_len) as usize)?;
             Some(Entry {
                 key: joined(&item.key.user_key[..LONG_KEY], suffix),
-                value: rest.split_first().map(|(_, value)| value.into()),
+                value: rest.split_first().map(|(_marker, value)| value.into()),
             })
         };
-        split().ok_or_else(|| self.foreign())
+        decode_long().ok_or_else(|| self.foreign())
     }
 
+    /// Opens and validates the file on first use.
     fn table(&self) -> lsm_tree::Result<&Table> {
         if let Some(table) = self.table.get() {
             return Ok(table);
@@ -277,15 +276,17 @@ impl SortedFile {
 
         let checksum = Checksum::from_raw(self.info.checksum);
         let metrics = Arc::clone(&self.metrics);
+        let (global_seqno, tree_id) = (0, 0);
+        let (pin_filter, pin_index) = (false, false);
         let table = Table::recover(
             self.path(),
             checksum,
-            0,
-            0,
+            global_seqno,
+            tree_id,
             self.directory.cache(),
             Some(Arc::clone(self.directory.descriptors())),
-            false,
-            false,
+            pin_filter,
+            pin_index,
             metrics,
         )?;
 
@@ -305,7 +306,6 @@ impl SortedFile {
         Ok(crc32fast::hash(&footer))
     }
 
-    /// Like [`guarded`], but adds the path to corruption errors.
     fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         guarded(read).map_err(|error| match error {
             StorageError::Damaged(what) => {
@@ -338,15 +338,16 @@ impl Drop for SortedFile {
     }
 }
 
-/// The Bloom filter hash.
 pub(super) fn hash_of(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
-/// A long key is truncated, with its sequence number appended to preserve order. Its stored value
-/// is then the suffix length and suffix, followed by a marker byte and the value unless deleted.
+/// Converts an entry to its stored form.
+///
+/// A long key is truncated, with the sequence number appended to preserve the order. The stored
+/// value then holds the suffix length, the suffix and, unless deleted, a marker byte and the value.
 fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
-    let Some((start, end)) = key.split_at_checked(LONG_KEY) else {
+    let Some((prefix, suffix)) = key.split_at_checked(LONG_KEY) else {
         let kind = if value.is_some() {
             ValueType::Value
         } else {
@@ -356,11 +357,11 @@ fn encode(Entry { key, value }: Entry, seqno: SeqNo) -> InternalValue {
         return InternalValue::from_components(key, value, seqno, kind);
     };
 
-    let mut stored = [&(end.len() as u32).to_be_bytes(), end].concat();
+    let mut stored = [&(suffix.len() as u32).to_be_bytes(), suffix].concat();
     if let Some(value) = &value {
         stored.extend([&[1], &value[..]].concat());
     }
-    let truncated = joined(start, &seqno.to_be_bytes());
+    let truncated = joined(prefix, &seqno.to_be_bytes());
     InternalValue::from_components(truncated, stored, seqno, ValueType::Value)
 }
 
@@ -373,7 +374,6 @@ pub(super) struct FileWriter {
     /// Dropped after the descriptors, so that an unfinished file's space is freed immediately.
     file: SortedFile,
     purpose: Purpose,
-    /// Weight at which to sync next.
     check_at: u64,
 }
 
@@ -383,10 +383,10 @@ impl FileWriter {
         purpose: Purpose,
     ) -> Result<Self, StorageError> {
         // 42 bits encode in six bytes, and still make collisions between files unlikely.
-        let first = (entropy::random_u64() >> 23) + 1;
+        let first_seqno = (entropy::random_u64() >> 23) + 1;
         let info = FileInfo {
             number: directory.new_number(),
-            seqnos: first..first + 1,
+            seqnos: first_seqno..first_seqno + 1,
             ..FileInfo::default()
         };
         let file = SortedFile::new(directory, info);
@@ -397,9 +397,9 @@ impl FileWriter {
         let mut writer = writer.use_partitioned_index().use_partitioned_filter();
         let padding = Entry {
             key: PADDING_KEY.into(),
-            value: Some(vec![0; (first % PADDING_MAX) as usize].into()),
+            value: Some(vec![0; (first_seqno % PADDING_MAX) as usize].into()),
         };
-        directory.writing(|| writer.write(encode(padding, first)))?;
+        directory.writing(|| writer.write(encode(padding, first_seqno)))?;
 
         let handle = directory.writing(|| Ok(fs::File::open(file.path())?))?;
         Ok(Self {
@@ -415,6 +415,7 @@ impl FileWriter {
         self.file.info.weight
     }
 
+    /// Appends `entry`, periodically checking for space and syncing.
     pub(super) fn push(&mut self, entry: Entry) -> Result<(), StorageError> {
         let SortedFile {
             info, directory, ..
@@ -424,11 +425,13 @@ impl FileWriter {
             is_first || info.last_key[..] < entry.key[..],
             "keys must be pushed in ascending order"
         );
+
         if is_first {
             info.first_key = entry.key.to_vec();
         }
         entry.key[..].clone_into(&mut info.last_key);
         info.weight += entry.weight();
+
         if info.weight >= self.check_at {
             // Leave room for the index and filter, which exceed `ENTRY_OVERHEAD` with large keys.
             let claimed = (info.weight + SYNCED_EVERY) / 4 * 5;

@@ -1,8 +1,8 @@
 //! The table [`Engine`]: a log-structured merge tree built on `lsm-tree`'s file format.
 //!
-//! The node's WAL and in-memory changes play the roles of log and memtable, so a commit just writes
-//! a new sorted run and replaces the manifest. A background thread merges runs. See
-//! docs/internals/architecture/tables.md for why we have our own manifest and compaction.
+//! The node's WAL and in-memory changes serve as log and memtable, so a commit just writes a new
+//! sorted run and replaces the manifest. A background thread merges runs. See
+//! docs/internals/architecture/tables.md.
 //!
 //! # Invariants
 //! 1. The manifest lists only synced files, and a file is deleted only once a synced manifest omits
@@ -12,9 +12,10 @@
 //! 3. Once a write, sync or compaction fails, other than for lack of space, all writing stops.
 //!
 //! # Working space
-//! A checkpoint and its merges may dip into the disk's floor. Those bytes are reported to
-//! [`Activity`] until compaction is idle, so that they don't make the node exit. Below the reserve,
-//! the next checkpoint waits until then.
+//! A checkpoint and its merges may temporarily write below the disk's
+//! [floor](hovercraft_core::storage::DiskSpace::floor). They report those bytes to [`Activity`]
+//! until compaction is idle, so that the node doesn't exit for lack of space. While free space is
+//! below the reserve, a checkpoint first waits for compaction to become idle.
 
 mod compaction;
 mod compactor;
@@ -45,12 +46,10 @@ use self::runs::Runs;
 use self::scrub::Scrub;
 use self::tree::Tree;
 
-/// Bounds on the target file size.
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 
-/// Prefetch threads. An SSD serves at least this many reads in parallel.
+/// An SSD serves at least this many reads in parallel.
 const READERS: usize = 8;
-/// Capacity of the prefetch queue; further keys are dropped.
 const PREFETCHES_MAX: usize = 1024;
 
 struct Prefetch {
@@ -67,6 +66,8 @@ pub(super) struct Lsm {
 }
 
 impl Lsm {
+    /// Opens the tree at `path`. Unless read-only, also removes leftover files and starts
+    /// compaction.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,
@@ -115,8 +116,9 @@ impl Engine for Lsm {
     ) -> Result<(), StorageError> {
         let tree = &*self.tree;
         let commit_bytes = tree.commit_bytes();
-        tree.await_compaction(|steps| {
-            steps >= compaction::debt(&tree.newest(), tree.directory().space(), commit_bytes)
+        tree.await_compaction(|steps_done| {
+            let space = tree.directory().space();
+            steps_done >= compaction::debt(&tree.newest(), space, commit_bytes)
         });
         tree.commit(write)
     }
@@ -185,18 +187,18 @@ fn remove_unlisted_files(directory: &Directory, runs: &Runs) -> Result<(), Stora
     Ok(())
 }
 
-/// Spawns the prefetch threads. They ignore errors, because the real read repeats the lookup.
+/// Read errors are ignored, because the real read repeats the lookup.
 fn spawn_readers() -> Sender<Prefetch> {
     let (sender, receiver) = bounded::<Prefetch>(PREFETCHES_MAX);
     for receiver in std::iter::repeat_n(receiver, READERS) {
-        let read = move || {
+        let serve_lookups = move || {
             for Prefetch { runs, lookup } in receiver {
                 _ = runs.look_up(&lookup);
             }
         };
         _ = thread::Builder::new()
             .name("prefetch".to_owned())
-            .spawn(read);
+            .spawn(serve_lookups);
     }
     sender
 }

@@ -46,7 +46,7 @@ impl Prefetched {
     }
 }
 
-/// A clone starts empty, because it belongs to a new version where our results may be stale.
+/// A clone starts empty, because it belongs to a new version of the tree.
 impl Clone for Prefetched {
     fn clone(&self) -> Self {
         Self::default()

@@ -19,11 +19,10 @@ use super::file::{
 };
 use super::prefetched::{Lookup, Prefetched};
 
-/// Format version of the manifest and files; the manifest's first field.
 const FORMAT: u16 = 1;
 
-/// Cost of scanning a tombstone relative to merging it. A scan also reads the old value, and blocks
-/// requests.
+/// Cost of scanning a tombstone relative to merging it. It is higher because a scan also reads the
+/// old value, and blocks requests.
 const SCAN_COST: u64 = 4;
 
 /// Non-overlapping files in key order.
@@ -34,7 +33,7 @@ pub(super) struct Run {
     /// A merge has moved the keys up to this one to another run.
     pub(super) moved: Vec<u8>,
     pub(super) files: Vec<Arc<SortedFile>>,
-    /// Cost of scanning deleted keys whose oldest entry is here. Shared across versions.
+    /// See [`Run::wasted`]. Shared across versions.
     wasted: Arc<AtomicU64>,
 }
 
@@ -48,7 +47,8 @@ impl Run {
         }
     }
 
-    /// Scan work, as a weight, that merging this run with all newer ones would have saved.
+    /// The scan work spent on deleted keys that merging this run with all newer ones would have
+    /// saved.
     pub(super) fn wasted(&self) -> u64 {
         self.wasted.load(Relaxed)
     }
@@ -57,7 +57,6 @@ impl Run {
         self.files.iter().map(|file| file.info().weight).sum()
     }
 
-    /// Iterates over the entries within `keys`, reading each file with `open`.
     pub(super) fn entries(
         &self,
         keys: KeyRange,
@@ -65,6 +64,7 @@ impl Run {
         open: impl Fn(&Arc<SortedFile>) -> Result<Entries, StorageError> + 'static,
     ) -> Entries {
         let (lower, upper) = keys;
+        // Skip the keys that a merge has already moved to another run.
         let lower = match &lower {
             Bound::Included(key) | Bound::Excluded(key) if key[..] > self.moved[..] => lower,
             _ => Bound::Excluded(self.moved[..].into()),
@@ -79,7 +79,7 @@ impl Run {
             .files
             .partition_point(|file| contains(&to_upper, &file.info().first_key));
         let mut files = self.files[start..end.max(start)].to_vec();
-        let (near, far) = match direction {
+        let (start_bound, end_bound) = match direction {
             Direction::Forward => (from_lower, to_upper),
             Direction::Reverse => {
                 files.reverse();
@@ -92,8 +92,12 @@ impl Run {
             .flat_map(move |file| {
                 open(&file).unwrap_or_else(|error| Box::new([Err(error)].into_iter()))
             })
-            .skip_while(move |entry| matches!(entry, Ok(entry) if !contains(&near, &entry.key)))
-            .take_while(move |entry| !matches!(entry, Ok(entry) if !contains(&far, &entry.key)));
+            .skip_while(
+                move |entry| matches!(entry, Ok(entry) if !contains(&start_bound, &entry.key)),
+            )
+            .take_while(
+                move |entry| !matches!(entry, Ok(entry) if !contains(&end_bound, &entry.key)),
+            );
         Box::new(entries)
     }
 }
@@ -106,7 +110,6 @@ fn contains((lower, upper): &KeyRange, key: &[u8]) -> bool {
     RangeBounds::<[u8]>::contains(&(lower, upper), key)
 }
 
-/// The tables still in use, and their total weight.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Live {
     pub(super) tables: Vec<TableId>,
@@ -124,7 +127,6 @@ pub(super) struct Runs {
     prefetched: Prefetched,
 }
 
-/// The manifest file, which is followed by a CRC-32.
 #[derive(Serialize, Deserialize)]
 struct Manifest {
     format: u16,
@@ -151,10 +153,10 @@ impl Runs {
             read => read.map_err(io_error)?,
         };
 
-        let intact = bytes
+        let (bytes, _) = bytes
             .split_last_chunk()
-            .filter(|(bytes, sum)| crc32fast::hash(bytes).to_be_bytes() == **sum);
-        let (bytes, _) = intact.ok_or_else(|| damaged("does not match its checksum"))?;
+            .filter(|(contents, checksum)| crc32fast::hash(contents).to_be_bytes() == **checksum)
+            .ok_or_else(|| damaged("does not match its checksum"))?;
         if let Ok((found, _)) = postcard::take_from_bytes::<u16>(bytes)
             && found != FORMAT
         {
@@ -166,7 +168,7 @@ impl Runs {
 
         let Manifest { live, runs, .. } =
             postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
-        let run = |ManifestRun { moved, files }| {
+        let load_run = |ManifestRun { moved, files }| {
             let files = files
                 .into_iter()
                 .map(|info| Arc::new(SortedFile::new(directory, info)));
@@ -176,15 +178,15 @@ impl Runs {
             }
         };
         let runs = Self {
-            runs: runs.into_iter().map(run).collect(),
+            runs: runs.into_iter().map(load_run).collect(),
             live,
             ..Self::empty(directory)
         };
 
-        let is_whole = |file: &&Arc<SortedFile>| {
+        let has_expected_size = |file: &SortedFile| {
             fs::metadata(file.path()).is_ok_and(|metadata| metadata.len() == file.info().len)
         };
-        if let Some(file) = runs.files().find(|file| !is_whole(file)) {
+        if let Some(file) = runs.files().find(|file| !has_expected_size(file)) {
             return Err(StorageError::Damaged(format!(
                 "{} is missing or has the wrong size",
                 file.path().display()
@@ -203,14 +205,14 @@ impl Runs {
     }
 
     pub(super) fn manifest(&self) -> Vec<u8> {
-        let run = |run: &Run| ManifestRun {
+        let to_manifest_run = |run: &Run| ManifestRun {
             moved: run.moved.clone(),
             files: run.files.iter().map(|file| file.info().clone()).collect(),
         };
         let manifest = Manifest {
             format: FORMAT,
             live: self.live.clone(),
-            runs: self.runs.iter().map(run).collect(),
+            runs: self.runs.iter().map(to_manifest_run).collect(),
         };
 
         let mut bytes = postcard::to_allocvec(&manifest).expect("a manifest can be encoded");
@@ -233,14 +235,13 @@ impl Runs {
 
     pub(super) fn older_than(&self, ids: &[u64]) -> Self {
         let oldest = self.runs.iter().rposition(|run| ids.contains(&run.id));
-        let runs = self.runs[oldest.map_or(0, |at| at + 1)..].to_vec();
+        let runs = self.runs[oldest.map_or(0, |position| position + 1)..].to_vec();
         Self {
             runs,
             ..Self::empty(&self.directory)
         }
     }
 
-    /// `key` includes the table prefix.
     pub(super) fn has_value(&self, key: &[u8]) -> Result<bool, StorageError> {
         Ok(self.find(key, hash_of(key))?.is_some())
     }
@@ -262,17 +263,17 @@ impl Runs {
         self.directory.activity().time_read(|| self.find(key, hash))
     }
 
-    /// The files whose range covers `key`, newest first.
+    /// Returns the files whose range covers `key`, newest first.
     fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs
             .iter()
             .filter(move |run| key > &run.moved[..])
             .filter_map(move |run| {
-                let at = run
+                let position = run
                     .files
                     .partition_point(|file| &file.info().last_key[..] < key);
                 run.files
-                    .get(at)
+                    .get(position)
                     .filter(|file| &file.info().first_key[..] <= key)
             })
     }
@@ -319,12 +320,12 @@ impl Version for Runs {
         } else {
             Direction::Forward
         };
-        let within = |bound: Bound<&[u8]>, end| match bound {
-            Bound::Unbounded => end,
+        let prefix_bound = |bound: Bound<&[u8]>, table_edge| match bound {
+            Bound::Unbounded => table_edge,
             bound => bound.map(|key| prefixed(table, key)),
         };
-        let lower = within(keys.0, Bound::Included(prefixed(table, &[])));
-        let upper = within(keys.1, Bound::Excluded(prefixed(table + 1, &[])));
+        let lower = prefix_bound(keys.0, Bound::Included(prefixed(table, &[])));
+        let upper = prefix_bound(keys.1, Bound::Excluded(prefixed(table + 1, &[])));
 
         let entries_of = |run: &Run| {
             let start = match (direction, &lower) {
@@ -341,6 +342,7 @@ impl Version for Runs {
 
         while let Some(Entry { key, value }) = merged.next()? {
             if value.is_none() {
+                // Count the wasted work, so that compaction can decide to drop the tombstone.
                 let weight = key.len() as u64 + ENTRY_OVERHEAD;
                 self.runs[merged.oldest_source]
                     .wasted
@@ -364,7 +366,7 @@ pub(super) struct Merged {
     oldest_source: usize,
 }
 
-/// The next entry of one source. The greatest head is yielded first.
+/// The greatest head is yielded first.
 struct Head {
     entry: Entry,
     source: usize,
@@ -392,6 +394,7 @@ impl Merged {
         self.advance(source)?;
         self.oldest_source = source;
 
+        // Skip the shadowed entries in older runs.
         while let Some(head) = self.heads.peek()
             && head.entry.key == entry.key
         {

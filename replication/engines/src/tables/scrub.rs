@@ -12,10 +12,8 @@ use lsm_tree::checksum::ChecksummedWriter;
 use super::directory::guarded;
 use super::tree::Tree;
 
-/// A pass over all files, in order of their numbers.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// File numbers left in this pass; `None` between passes.
     remaining: Option<Remaining>,
     partial: Option<PartialFile>,
 }
@@ -43,12 +41,13 @@ impl Scrub {
                 .max()
                 .unwrap_or(0),
         });
-        let mut left = SCRUB_STEP_BYTES as u64;
-        while left > 0 {
-            let files = runs
+        let mut bytes_left = SCRUB_STEP_BYTES as u64;
+        while bytes_left > 0 {
+            let next_file = runs
                 .files()
-                .filter(|file| (*next..=*last).contains(&file.info().number));
-            let Some(file) = files.min_by_key(|file| file.info().number) else {
+                .filter(|file| (*next..=*last).contains(&file.info().number))
+                .min_by_key(|file| file.info().number);
+            let Some(file) = next_file else {
                 *self = Self::default();
                 tree.with_manifest(check_manifest)?;
                 return Ok(true);
@@ -56,22 +55,22 @@ impl Scrub {
 
             let path = file.path();
             let info = file.info();
-            let (at, mut hash) = match self.partial.take() {
+            let (offset, mut hash) = match self.partial.take() {
                 Some(partial) if partial.number == info.number => (partial.offset, partial.hash),
                 _ => (0, ChecksummedWriter::new(io::sink())),
             };
             // Whole steps keep offsets page-aligned, so that the OS can evict the cached pages.
-            let mut bytes = vec![0; (info.len - at).min(SCRUB_STEP_BYTES as u64) as usize];
-            let end = at + bytes.len() as u64;
-            let read = guarded(|| {
+            let mut bytes = vec![0; (info.len - offset).min(SCRUB_STEP_BYTES as u64) as usize];
+            let end = offset + bytes.len() as u64;
+            let result = guarded(|| {
                 let file = File::open(&path)?;
-                drop_cache(&file, at..at + SCRUB_STEP_BYTES as u64);
-                file.read_exact_at(&mut bytes, at)?;
+                drop_cache(&file, offset..offset + SCRUB_STEP_BYTES as u64);
+                file.read_exact_at(&mut bytes, offset)?;
                 Ok(hash.write_all(&bytes)?)
             });
-            left = left.saturating_sub(bytes.len() as u64);
+            bytes_left = bytes_left.saturating_sub(bytes.len() as u64);
 
-            match read {
+            match result {
                 Ok(()) if end < info.len => {
                     *next = info.number;
                     self.partial = Some(PartialFile {

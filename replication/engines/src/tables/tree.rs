@@ -14,15 +14,15 @@ use super::directory::{Directory, Purpose};
 use super::file::{ENTRY_OVERHEAD, Entry, FileWriter, SortedFile};
 use super::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 
-/// Live data divided by the target file size. A merge needs free space for one file per run.
+/// Target number of files for the live data. They are kept small because a merge needs free space
+/// for one file per run.
 const FILES_PER_DATA: u64 = 256;
 /// Caps the file size, so that two runs can always be merged within half the disk's floor.
 const LARGE_FILES_PER_FLOOR: u64 = 8;
-/// The same for a small tree, so that a small disk usually merges all runs in one pass.
+/// Caps the minimum file size, so that a small disk usually merges all runs in one pass.
 const SMALL_FILES_PER_FLOOR: u64 = 32;
 
-/// Poll interval of an idle or blocked compactor. It has to poll because other processes take disk
-/// space too.
+/// The compactor has to poll while idle or blocked, because other processes use disk space too.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Bytes that compaction may write per committed byte while reads are waiting on the disk.
 /// Otherwise a large merge would hog it for minutes.
@@ -33,12 +33,10 @@ pub(super) struct Tree {
     directory: Arc<Directory>,
     file_bytes: RangeInclusive<u64>,
     newest: RwLock<Arc<Runs>>,
-    /// Held while replacing the manifest.
     updating: Mutex<()>,
     /// Versions replaced since the compactor last checked.
     replaced: Mutex<Vec<Weak<Runs>>>,
     progress: Mutex<Progress>,
-    /// Signals changes to `progress`.
     changed: Condvar,
     failure: OnceLock<StorageError>,
     is_closing: AtomicBool,
@@ -53,7 +51,6 @@ struct Progress {
     is_requested: bool,
     /// Write budget in bytes; see [`CREDIT_PER_BYTE`]. A step may overdraw it.
     credit: i64,
-    /// A commit or startup is waiting for compaction.
     is_awaited: bool,
     is_committing: bool,
     /// Size of the last commit, as an estimate for the next.
@@ -102,7 +99,7 @@ impl Tree {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// The weight at which a new file is full.
+    /// Returns the target weight of a new file, which grows with the live data.
     pub(super) fn file_bytes(&self) -> u64 {
         let floor = self.directory.space().floor();
         let smallest = (floor / SMALL_FILES_PER_FLOOR).min(*self.file_bytes.start());
@@ -114,7 +111,6 @@ impl Tree {
         self.progress().commit_bytes
     }
 
-    /// Writes a new run, and credits compaction for it.
     pub(super) fn commit(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
@@ -123,25 +119,25 @@ impl Tree {
 
         self.update_progress(|progress| {
             progress.is_committing = true;
-            // Under constant load compaction never idles, and new data mustn't pass for working
-            // space.
+            // Compaction never idles under constant load, so reset here too. Otherwise, new data
+            // would count as working space indefinitely.
             self.directory.reset_working_space();
         });
 
-        let written = self.add_run(write);
+        let result = self.add_run(write);
 
         self.update_progress(|progress| {
             progress.is_committing = false;
             progress.request_compaction();
-            if let Ok(bytes) = written {
+            if let Ok(bytes) = result {
                 progress.commit_bytes = bytes;
                 progress.credit = progress.credit.min(0) + CREDIT_PER_BYTE * bytes as i64;
             }
         });
-        written.map(drop)
+        result.map(drop)
     }
 
-    /// Returns the size of the new run in bytes.
+    /// Writes the batch that `write` produces as the newest run, and returns its size in bytes.
     fn add_run(
         &self,
         write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
@@ -166,21 +162,19 @@ impl Tree {
         let bytes = files.iter().map(|file| file.info().len).sum();
 
         self.update(|runs| {
-            match (&mut runs.runs[..], files.first()) {
-                (_, None) => {}
-                // A snapshot arrives in key order, so it can extend a single run.
-                ([only], Some(first))
-                    if runs.live.is_none()
-                        && only
-                            .files
-                            .iter()
-                            .all(|file| file.info().last_key < first.info().first_key) =>
+            if let Some(first) = files.first() {
+                let precedes_batch =
+                    |file: &Arc<SortedFile>| file.info().last_key < first.info().first_key;
+                // A snapshot is imported in key order, so its batches can extend a single run.
+                if let [only_run] = &mut runs.runs[..]
+                    && runs.live.is_none()
+                    && only_run.files.iter().all(precedes_batch)
                 {
-                    only.files.extend(files);
+                    only_run.files.extend(files);
+                } else {
+                    let run = Run::new(self.directory.new_number(), files);
+                    runs.runs.insert(0, run);
                 }
-                _ => runs
-                    .runs
-                    .insert(0, Run::new(self.directory.new_number(), files)),
             }
             runs.live = live.or(runs.live.take());
         })?;
@@ -198,7 +192,7 @@ impl Tree {
         }
     }
 
-    /// Applies `change`, returning once the new manifest is durable.
+    /// Publishes a new version with `change` applied, once its manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
@@ -207,16 +201,16 @@ impl Tree {
         let mut after = Runs::clone(&self.newest());
         change(&mut after);
 
-        let written = self.directory.put_manifest(&after.manifest());
-        if let Err(StorageError::Full(_)) = written {
-            return written;
+        let result = self.directory.put_manifest(&after.manifest());
+        if let Err(StorageError::Full(_)) = result {
+            return result;
         }
 
         // After a failure either manifest may be on disk, so keep the files of both.
         for file in after.files() {
             file.set_obsolete(false);
         }
-        if let Err(error) = written {
+        if let Err(error) = result {
             _ = self.failure.set(error.clone());
             return Err(error);
         }
@@ -236,7 +230,6 @@ impl Tree {
         Ok(())
     }
 
-    /// Calls `check` with the expected manifest bytes, blocking updates meanwhile.
     pub(super) fn with_manifest(
         &self,
         check: fn(&Self, &[u8]) -> Result<(), StorageError>,
@@ -255,18 +248,18 @@ impl Tree {
         self.changed.notify_all();
     }
 
-    /// Waits until `is_enough` accepts the number of steps since this call, or compaction stalls.
+    /// Waits until compaction stalls, or `is_enough` accepts the number of steps since this call.
     pub(super) fn await_compaction(&self, is_enough: impl Fn(u64) -> bool) {
         let mut progress = self.progress();
         // The pin or space shortage that paused compaction may be gone by now.
         progress.request_compaction();
-        let first = progress.steps;
+        let initial_steps = progress.steps;
         progress.is_awaited = true;
         self.changed.notify_all();
 
         while progress.is_compacting
             && self.failure.get().is_none()
-            && !is_enough(progress.steps - first)
+            && !is_enough(progress.steps - initial_steps)
         {
             progress = self
                 .changed
@@ -297,10 +290,10 @@ impl Tree {
         });
 
         let is_idle = |progress: &mut Progress| !progress.is_requested && !self.is_closing();
-        drop(
-            self.changed
-                .wait_timeout_while(self.progress(), PAUSE, is_idle),
-        );
+        let wait = self
+            .changed
+            .wait_timeout_while(self.progress(), PAUSE, is_idle);
+        drop(wait);
     }
 
     pub(super) fn fail(&self, error: StorageError) {
@@ -312,24 +305,22 @@ impl Tree {
     }
 
     /// Throttles compaction while reads are waiting on the disk, unless the merge is urgent.
-    pub(super) fn await_credit(&self, crowds_disk: impl Fn() -> bool) {
+    pub(super) fn await_credit(&self, is_urgent: impl Fn() -> bool) {
         let mut progress = self.progress();
         while progress.credit < 0
             && !progress.is_awaited
             && self.directory.activity().was_cold_within(PAUSE)
-            && !crowds_disk()
+            && !is_urgent()
             && !self.is_closing()
         {
-            progress = self
+            (progress, _) = self
                 .changed
                 .wait_timeout(progress, PAUSE)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+                .unwrap_or_else(PoisonError::into_inner);
             progress.credit += CREDIT_PER_PAUSE;
         }
     }
 
-    /// Deducts `len` bytes from the write budget.
     pub(super) fn charge(&self, len: u64) {
         let mut progress = self.progress();
         // Debt from unthrottled steps doesn't accumulate.
@@ -360,7 +351,8 @@ struct NewRun<'a> {
 }
 
 impl NewRun<'_> {
-    /// See [`Engine::commit`](hovercraft_core::table::Engine::commit).
+    /// Tells a checkpoint from an import; see
+    /// [`Engine::commit`](hovercraft_core::table::Engine::commit).
     fn purpose(&self) -> Purpose {
         let runs = self.tree.newest();
         let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();

@@ -25,9 +25,9 @@ const MAGIC: &[u8; 8] = b"hcraftsn";
 pub(crate) const VERSION: u16 = 1;
 
 pub(super) const HEADER_LEN: usize = 40;
-const TRAILER_LEN: usize = SnapshotInfo::LEN + 8;
-/// A full chunk plus its checksum.
-pub(super) const SLOT_LEN: u64 = CHUNK_LEN as u64 + 8;
+pub(super) const CHECKSUM_LEN: usize = 8;
+const TRAILER_LEN: usize = SnapshotInfo::LEN + CHECKSUM_LEN;
+pub(super) const SLOT_LEN: u64 = (CHUNK_LEN + CHECKSUM_LEN) as u64;
 
 /// The extension of snapshot files.
 pub const SUFFIX: &str = ".snapshot";
@@ -46,8 +46,8 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
     to.put_u64(index);
     to.put_u64(term);
 
-    let sum = checksum(&to);
-    to.put_u64(sum);
+    let header_checksum = checksum(&to);
+    to.put_u64(header_checksum);
     verify!(
         to.len() == HEADER_LEN,
         "the header of a snapshot has a fixed length"
@@ -57,13 +57,13 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
 
 pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
     let mut bytes = [0; TRAILER_LEN];
-    let name = info.emit();
-    bytes[..SnapshotInfo::LEN].copy_from_slice(&name);
-    bytes[SnapshotInfo::LEN..].copy_from_slice(&checksum(&name).to_be_bytes());
+    let encoded_info = info.emit();
+    bytes[..SnapshotInfo::LEN].copy_from_slice(&encoded_info);
+    bytes[SnapshotInfo::LEN..].copy_from_slice(&checksum(&encoded_info).to_be_bytes());
     bytes
 }
 
-/// Verifies the header, trailer and length, but not the chunks.
+/// Reads a snapshot's info, verifying the file's header, trailer and length but not its chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
     let damaged =
         |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
@@ -76,12 +76,12 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     let mut head = [0; HEADER_LEN];
     let unreadable = |error: io::Error| damaged(&format!("cannot be read: {error}"));
     file.read_exact_at(&mut head, 0).map_err(unreadable)?;
-    let (fields, mut sum) = head.split_at(HEADER_LEN - 8);
-    if !head.starts_with(MAGIC) || sum.get_u64() != checksum(fields) {
+    let (fields, mut stored_checksum) = head.split_at(HEADER_LEN - CHECKSUM_LEN);
+    if !head.starts_with(MAGIC) || stored_checksum.get_u64() != checksum(fields) {
         guard!("snapshot-file-header-damaged");
         return Err(damaged("has an invalid header"));
     }
-    let version = u16::from_be_bytes([head[8], head[9]]);
+    let version = (&head[MAGIC.len()..]).get_u16();
     if version != VERSION {
         return Err(StorageError::Version {
             found: version,
@@ -92,32 +92,32 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     let mut tail = [0; TRAILER_LEN];
     file.read_exact_at(&mut tail, len - TRAILER_LEN as u64)
         .map_err(unreadable)?;
-    let (name, mut sum) = tail
+    let (encoded_info, mut stored_checksum) = tail
         .split_first_chunk::<{ SnapshotInfo::LEN }>()
         .ok_or_else(|| damaged("is too short"))?;
-    if sum.get_u64() != checksum(name) {
+    if stored_checksum.get_u64() != checksum(encoded_info) {
         guard!("snapshot-file-trailer-damaged");
         return Err(damaged("has an invalid trailer"));
     }
 
-    let info = SnapshotInfo::parse(name);
+    let info = SnapshotInfo::parse(encoded_info);
     if header(info.index, info.term) != head {
         return Err(damaged("has a header and trailer from different snapshots"));
     }
-    let expected = info
+    let expected_len = info
         .len
-        .checked_add(8 * info.chunks())
+        .checked_add(CHECKSUM_LEN as u64 * info.chunks())
         .and_then(|len| len.checked_add((HEADER_LEN + TRAILER_LEN) as u64));
-    if expected != Some(len) {
+    if expected_len != Some(len) {
         return Err(damaged("does not have the length that its trailer states"));
     }
     Ok(info)
 }
 
-/// Doesn't verify the checksum.
+/// Reads a chunk without verifying its checksum.
 pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> io::Result<Chunk> {
     let len = info.chunk_len(number);
-    let mut bytes = vec![0; len + 8];
+    let mut bytes = vec![0; len + CHECKSUM_LEN];
     file.read_exact_at(&mut bytes, HEADER_LEN as u64 + number * SLOT_LEN)?;
 
     let checksum = (&bytes[len..]).get_u64();
@@ -129,7 +129,6 @@ pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> i
     })
 }
 
-/// Treats missing or invalid data as corruption.
 pub(super) fn read_error(info: &SnapshotInfo, error: io::Error) -> StorageError {
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {

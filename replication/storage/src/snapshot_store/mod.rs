@@ -25,7 +25,7 @@ use hovercraft_core::snapshot::{
 use hovercraft_core::storage::{StorageError, io_error};
 
 use self::format::{
-    HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer,
+    CHECKSUM_LEN, HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer,
 };
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
@@ -43,11 +43,9 @@ pub struct FileSnapshotStore {
     files: Files,
     path: PathBuf,
     safety: Safety,
-    /// Complete snapshots, ordered by index.
     kept: Vec<SnapshotInfo>,
     /// Files with a bad name, header or trailer. Kept until the node has another state to rely on.
     damaged: Vec<String>,
-    /// The file read last.
     reading: Option<Reading>,
     receiving: Option<Receiving>,
     /// Keep a partial download on disk, so that another process can resume it.
@@ -72,14 +70,12 @@ impl FileSnapshotStore {
     ///
     /// Files with a bad name, header or trailer are logged and skipped, until the next snapshot or
     /// [`remove_before`](SnapshotStore::remove_before) deletes them. Chunks are verified only when
-    /// read.
-    ///
-    /// # Errors
-    /// [`StorageError::Version`] if a snapshot is from a newer release, or an I/O error.
+    /// read. A snapshot from a newer release is an error.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         Self::open_removing(&[TAKING, RECEIVING], files, path, safety)
     }
 
+    /// Opens the store after deleting the temporary files named in `unfinished`.
     fn open_removing(
         unfinished: &[&str],
         files: &Files,
@@ -123,10 +119,14 @@ impl FileSnapshotStore {
         lock(files, path)
     }
 
-    /// Like [`open`](Self::open), but never deletes damaged files, since they are the operator's.
-    /// With `resumes`, continues an interrupted download.
-    pub fn open_backups(files: &Files, path: &Path, resumes: bool) -> Result<Self, StorageError> {
-        let unfinished: &[&str] = if resumes {
+    /// Like [`open`](Self::open), but leaves damaged files to the operator, and can resume an
+    /// interrupted download.
+    pub fn open_backups(
+        files: &Files,
+        path: &Path,
+        should_resume: bool,
+    ) -> Result<Self, StorageError> {
+        let unfinished: &[&str] = if should_resume {
             &[TAKING]
         } else {
             &[TAKING, RECEIVING]
@@ -141,7 +141,6 @@ impl FileSnapshotStore {
         })
     }
 
-    /// Recovers the intact chunks of a partial download.
     fn find_partial(&self) -> Option<Receiving> {
         let path = self.path.join(RECEIVING);
         let info = identify(&self.files, &path).ok()?;
@@ -208,16 +207,16 @@ impl FileSnapshotStore {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         let path = self.path.join(TAKING);
-        let mut to = GradualWriter::new(self.create(TAKING)?, &self.files, &self.path);
-        to.put(&header(index, term))?;
+        let mut writer = GradualWriter::new(self.create(TAKING)?, &self.files, &self.path);
+        writer.put(&header(index, term))?;
         let info = write_chunks(index, term, meta, state, &mut |chunk| {
-            to.put(&chunk.bytes)?;
-            to.put(&chunk.checksum.to_be_bytes())
+            writer.put(&chunk.bytes)?;
+            writer.put(&chunk.checksum.to_be_bytes())
         })?;
-        to.put(&trailer(&info))?;
-        to.flush()?;
+        writer.put(&trailer(&info))?;
+        writer.flush()?;
 
-        let file = to.file;
+        let file = writer.file;
         self.keep(&path, &*file, info)?;
         Ok(info)
     }
@@ -236,6 +235,8 @@ impl FileSnapshotStore {
         self.files
             .rename(path, &self.path_of(&info))
             .map_err(io_error)?;
+
+        // If the snapshot was already listed, only the cached handle is stale.
         if self.find(info.id).is_some() {
             self.close(&info);
             return self.sync_directory();
@@ -245,6 +246,7 @@ impl FileSnapshotStore {
             _ = self.discard(&file_name(&info));
             return Err(error);
         }
+        // The rename may have replaced a damaged file, whose name must then not be removed.
         self.damaged
             .retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
         self.remove_damaged();
@@ -255,7 +257,6 @@ impl FileSnapshotStore {
 
     fn remove_damaged(&mut self) {
         for name in std::mem::take(&mut self.damaged) {
-            // If this fails, the next startup retries.
             _ = self.discard(&name);
         }
     }
@@ -301,7 +302,6 @@ impl FileSnapshotStore {
             })
     }
 
-    /// Rereads a received snapshot and checks that it hashes to its id.
     fn matches_id(receiving: &Receiving) -> Result<bool, StorageError> {
         let info = receiving.reception.info();
         let mut hasher = SnapshotHasher::new(info.index, info.term);
@@ -322,7 +322,7 @@ impl FileSnapshotStore {
 
     fn receive_into(receiving: &mut Receiving, chunk: &Chunk) -> Result<(), StorageError> {
         let offset = HEADER_LEN as u64 + chunk.number * SLOT_LEN;
-        let mut bytes = Vec::with_capacity(chunk.bytes.len() + 8);
+        let mut bytes = Vec::with_capacity(chunk.bytes.len() + CHECKSUM_LEN);
         bytes.put_slice(&chunk.bytes);
         bytes.put_u64(chunk.checksum);
         receiving
@@ -338,6 +338,7 @@ impl FileSnapshotStore {
         Ok(())
     }
 
+    /// Verifies a completely received snapshot, and adds it to the store if it is valid.
     fn seal_file(&mut self, receiving: &Receiving) -> Result<Sealed, StorageError> {
         if !Self::matches_id(receiving)? {
             guard!("snapshot-file-not-as-announced");
@@ -360,13 +361,11 @@ impl FileSnapshotStore {
 }
 
 fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
-    let end = info
-        .len
-        .saturating_add(HEADER_LEN as u64 + 8 * info.chunks());
-    file.write_all_at(&trailer(info), end)
+    let checksums_len = CHECKSUM_LEN as u64 * info.chunks();
+    let offset = info.len.saturating_add(HEADER_LEN as u64 + checksums_len);
+    file.write_all_at(&trailer(info), offset)
 }
 
-/// Like `identify`, but also checks the file name.
 fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageError> {
     let info = identify(files, file)?;
     if !file.ends_with(file_name(&info)) {
@@ -400,7 +399,6 @@ impl SnapshotStore for FileSnapshotStore {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         self.write_file(index, term, meta, state).inspect_err(|_| {
-            // Best effort: the next `open` removes it otherwise.
             _ = self.discard(TAKING);
         })
     }
@@ -430,15 +428,15 @@ impl SnapshotStore for FileSnapshotStore {
 
         // Reopen, because a cached handle would hide that the file was unlinked.
         let file = self.file(&info)?;
-        let first_read = first.min(info.chunks());
+        let start = first.min(info.chunks());
         let end = first.saturating_add(count).min(info.chunks());
         // The extra slot covers the pages shared with the header and trailer.
-        file.bypass_cache(first_read * SLOT_LEN..(end + 1) * SLOT_LEN);
+        file.bypass_cache(start * SLOT_LEN..(end + 1) * SLOT_LEN);
 
         if first == 0 {
             identify_named(&self.files, &self.path_of(&info))?;
         }
-        for number in first_read..end {
+        for number in start..end {
             checked_chunk(&*file, &info, number)?;
         }
         Ok(())
@@ -462,6 +460,7 @@ impl SnapshotStore for FileSnapshotStore {
         if self.receiving() == Some(info) {
             return Ok(());
         }
+
         self.abandon()?;
         if self.keeps_partial {
             self.discard(RECEIVING)?;
@@ -469,15 +468,16 @@ impl SnapshotStore for FileSnapshotStore {
         }
 
         let file = self.create(RECEIVING)?;
-        let mut written = file.write_all_at(&header(info.index, info.term), 0);
-        if written.is_ok() && self.keeps_partial {
+        let mut result = file.write_all_at(&header(info.index, info.term), 0);
+        if result.is_ok() && self.keeps_partial {
             // The trailer tells a later process which snapshot this is.
-            written = write_trailer(&*file, &info);
+            result = write_trailer(&*file, &info);
         }
-        if let Err(error) = written {
+        if let Err(error) = result {
             _ = self.discard(RECEIVING);
             return Err(io_error(error));
         }
+
         self.receiving = Some(Receiving {
             reception: Reception::new(info),
             file,
@@ -492,8 +492,8 @@ impl SnapshotStore for FileSnapshotStore {
         };
         let received = receiving.reception.validate(chunk);
         if received == Received::New {
-            let has_space = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
-            if let Err(error) = has_space.and_then(|()| Self::receive_into(receiving, chunk)) {
+            let space_check = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
+            if let Err(error) = space_check.and_then(|()| Self::receive_into(receiving, chunk)) {
                 _ = self.abandon();
                 return Err(error);
             }

@@ -1,8 +1,7 @@
 //! A durable node's write-ahead log. See docs/internals/protocol/restart.md.
 //!
 //! All batches, including hard states and compactions, go into one log, so none can get ahead of
-//! another. Loading replays it, from the bookmark if there is one, and keeps only the entry terms
-//! and a sparse index for [`DiskWal`] to find the records.
+//! another. Loading replays it, and keeps only the entry terms and a sparse index for [`DiskWal`].
 //!
 //! | File | Contents |
 //! |---|---|
@@ -28,13 +27,12 @@
 //!
 //! # The end of the WAL
 //! A batch missing at the very end may be corrupt or just a torn write. To tell them apart, every
-//! batch says which earlier ones were persisted, and so does a safety marker after each sync. The
-//! manifest also records the end on close and, with syncs, when idle, which exposes a truncated
-//! file too.
+//! batch records which earlier ones were persisted, as does a safety marker written after each
+//! sync. The manifest also records the end on close and, with syncs, when idle, which exposes a
+//! truncated file.
 //!
-//! The marker isn't synced, so a power loss can take it; corruption of the last group then looks
-//! like a torn write until the next startup or idle period. A startup that skips corruption always
-//! syncs the manifest, so that what it recovered no longer depends on the marker.
+//! A power loss can lose the marker, which isn't synced. Until the next startup or idle period,
+//! corruption of the last batches then looks like a torn write.
 
 #[cfg(test)]
 mod tests;
@@ -81,19 +79,15 @@ pub struct DiskStorage {
     config: StoreConfig,
     identity: Identity,
     manifest: Manifest,
-    /// Source of the segment salts.
     secret: u64,
     /// The revision and `safe` last written to the manifest.
     recorded_revision: u32,
     recorded_safe: u64,
     /// `None` until loaded.
     current: Option<Segment>,
-    /// Number of the current segment.
     number: u64,
-    /// Highest log index in the current segment.
     highest: LogIndex,
     sealed: VecDeque<SealedSegment>,
-    /// Preallocates the next segment.
     prepared: Option<Task<Box<dyn File>>>,
     removing: Option<Task<()>>,
     bookmarking: Option<Task<()>>,
@@ -101,7 +95,6 @@ pub struct DiskStorage {
     bookmark_due: Option<u64>,
     /// Next batch number. Differs from the core's numbering, because we write batches of our own.
     next: u64,
-    /// First batch not yet persisted.
     safe: u64,
     /// The value of `safe` that is recorded on disk, which may lag.
     known_safe: u64,
@@ -123,22 +116,17 @@ struct SealedSegment {
     highest: LogIndex,
 }
 
-/// How the previous process left the WAL.
 struct WalEnd {
-    /// Salt of the last segment.
     salt: u64,
-    /// End of the last complete batch.
     at: u64,
-    /// A partial record, or complete ones after a gap, follow `at`.
+    /// A partial record, or complete ones after a gap, follow the last batch.
     is_torn: bool,
-    /// Bytes after `at` to zero before writing, since they may hold dropped batches.
+    /// Bytes after the last batch to zero, since they may hold dropped batches.
     leftover: u64,
     /// First batch that the manifest doesn't record as persisted.
     safe: u64,
-    /// Segment files that the manifest doesn't list.
     unlisted: Vec<u64>,
     has_bookmark: bool,
-    /// A persisted batch is missing from the last segment.
     has_gap: bool,
 }
 
@@ -176,8 +164,11 @@ impl DiskStorage {
             _ => None,
         };
 
-        let load = |mut store: Self| store.load().map(|stored| (store, stored));
-        let loaded = opened.and_then(|store| store.map(load).transpose());
+        let loaded = match opened {
+            Ok(Some(mut store)) => store.load().map(|stored| Some((store, stored))),
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
 
         let data = match &loaded {
             Ok(Some((Self { identity, .. }, _))) => Data::Store(identity.clone()),
@@ -198,7 +189,6 @@ impl DiskStorage {
         group: GroupId,
         node: NodeId,
     ) -> Result<Option<(Identity, Stored, DiskWal)>, StorageError> {
-        // Nothing is written, so the seed is irrelevant.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let open_copy = |manifest: &Path| Manifest::copy(files, manifest);
         let Some(mut store) = Self::open_with(path, group, node, &config, open_copy)? else {
@@ -213,6 +203,8 @@ impl DiskStorage {
         )))
     }
 
+    /// Opens the store, or returns `None` if the directory is unused or its creation was
+    /// interrupted.
     fn open_with(
         path: &Path,
         group: GroupId,
@@ -227,8 +219,8 @@ impl DiskStorage {
             return Ok(None);
         }
 
-        let has = |name: &str| names.iter().any(|found| found == name);
-        let has_manifest = has(crate::directory::MANIFEST);
+        let has_name = |name: &str| names.iter().any(|found| found == name);
+        let has_manifest = has_name(crate::directory::MANIFEST);
         let segments = segments_in(files, path)?;
         if !has_manifest && segments.is_empty() {
             return Err(match old_version(files, path)? {
@@ -253,7 +245,7 @@ impl DiskStorage {
         // its first batch.
         let is_incomplete = segments.is_empty()
             || (segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?);
-        let lost = || {
+        let identity_lost = || {
             StorageError::Damaged(
                 "the store's manifest, which contains its identity, is missing".to_owned(),
             )
@@ -261,7 +253,7 @@ impl DiskStorage {
         if guard!("store-used-without-identity", !is_incomplete)
             || guard!("store-without-manifest", !has_manifest)
         {
-            return Err(lost());
+            return Err(identity_lost());
         }
 
         let snapshots = path.join(SNAPSHOTS);
@@ -272,9 +264,10 @@ impl DiskStorage {
             // Only a restore writes a snapshot before the store. A fresh store would miss its term.
             return Err(StorageError::NotAStore(path.to_owned()));
         }
-        if guard!("store-loaded-without-identity", has(SNAPSHOTS)) {
-            // A node creates this directory only after loading its store, so that was complete.
-            return Err(lost());
+        if guard!("store-loaded-without-identity", has_name(SNAPSHOTS)) {
+            // A node creates this directory only after loading its store, so the store was once
+            // complete.
+            return Err(identity_lost());
         }
         Ok(None)
     }
@@ -288,11 +281,11 @@ impl DiskStorage {
         Self::create_with(path, identity, None, config)
     }
 
-    /// Like `create`, but atomically includes a `first` batch, which must have no entries.
+    /// Like `create`, but atomically includes `first_batch`, which must have no entries.
     pub(crate) fn create_with(
         path: &Path,
         identity: Identity,
-        first: Option<&Persist>,
+        first_batch: Option<&Persist>,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let files = config.files();
@@ -311,8 +304,8 @@ impl DiskStorage {
         }
 
         let mut store = Self::new(path, config, identity, manifest, lock);
-        if let Some(first) = first {
-            store.contents.apply(first);
+        if let Some(first_batch) = first_batch {
+            store.contents.apply(first_batch);
         }
 
         store.new_segment(FIRST_SEGMENT)?;
@@ -352,30 +345,29 @@ impl DiskStorage {
         let (header, mut cursor) = self
             .open_segment(last, bookmarked, SegmentRole::Last)?
             .ok_or_else(missing)?;
-        let mut at = self.read_records(&header, &mut cursor, 0, &mut replay)?;
-        let Remainder {
-            claimed_safe,
-            written,
-        } = scan_remainder(&mut cursor, header.salt, at)?;
-        if at <= SEGMENT_HEADER_LEN as u64 && written == 0 && header.first == 0 {
+        let mut end = self.read_records(&header, &mut cursor, 0, &mut replay)?;
+        let remainder = scan_remainder(&mut cursor, header.salt, end)?;
+        if end <= SEGMENT_HEADER_LEN as u64 && remainder.written == 0 && header.first == 0 {
             guard!("wal-last-segment-blank");
             cursor.check_readable_from(0)?;
             return Err(missing());
         }
 
-        // A segment is listed only once its first batch is persisted.
-        let known_safe = safe.max(header.first + 1).max(claimed_safe);
+        // If the replay stopped short of a persisted batch, continue past the corruption. The first
+        // batch always counts, because it is persisted before the segment is listed.
+        let known_safe = safe.max(header.first + 1).max(remainder.claimed_safe);
         let has_gap = guard!("wal-safe-batch-missing-at-end", known_safe > replay.next());
         if has_gap {
-            let mut cursor = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
-            at = self.read_records(&header, &mut cursor, known_safe, &mut replay)?;
+            let mut cursor = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
+            end = self.read_records(&header, &mut cursor, known_safe, &mut replay)?;
         }
 
-        // An unreadable page must not pass for a torn write.
-        cursor.check_readable_from(at)?;
-        let mut rest = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
-        let has_head = rest.record_end(header.salt)? > at;
-        let is_broken = !rest.is_header_blank()? && rest.take(header.salt, |_| true)?.is_none();
+        // An unreadable page must not be mistaken for a torn write.
+        cursor.check_readable_from(end)?;
+        let mut tail = Cursor::open(self.files(), &self.path, last, end..u64::MAX)?;
+        let has_record_header = tail.record_end(header.salt)? > end;
+        let has_invalid_record =
+            !tail.is_header_blank()? && tail.take(header.salt, |_| true)?.is_none();
         let unlisted = self.unlisted(first, last)?;
 
         let (contents, next) = replay.finish(known_safe)?;
@@ -383,27 +375,28 @@ impl DiskStorage {
         self.next = next;
         self.number = last;
         self.replace_from(self.log().last() + 1);
-        self.index.publish(at, &self.contents.stored().log);
+        self.index.publish(end, &self.contents.stored().log);
 
-        // Dropped batches must never reappear. Incomplete ones must lose their checksums too,
-        // because a torn write of ours could supply exactly the missing bytes.
+        // Work out how much to zero, so that dropped batches never reappear. That includes the
+        // headers of incomplete ones, which a later torn write could otherwise complete.
         let headers_end = match cursor.last_header() {
-            Some(header) if guard!("wal-header-behind-end", header > at) => {
-                header + RECORD_HEADER_LEN as u64
+            Some(offset) if guard!("wal-header-behind-end", offset > end) => {
+                offset + RECORD_HEADER_LEN as u64
             }
-            _ if guard!("wal-torn-batch", is_broken) => at + RECORD_HEADER_LEN as u64,
-            _ => at,
+            _ if guard!("wal-torn-batch", has_invalid_record) => end + RECORD_HEADER_LEN as u64,
+            _ => end,
         };
-        let leftover = if guard!("wal-whole-batch-behind-end", written > self.next) {
+        let has_dropped_batch = remainder.written > self.next;
+        let leftover = if guard!("wal-whole-batch-behind-end", has_dropped_batch) {
             u64::MAX
         } else {
-            headers_end - at
+            headers_end - end
         };
 
         Ok(WalEnd {
             salt: header.salt,
-            at,
-            is_torn: (has_head && is_broken) || written > self.next,
+            at: end,
+            is_torn: (has_record_header && has_invalid_record) || has_dropped_batch,
             leftover,
             safe,
             unlisted,
@@ -412,6 +405,7 @@ impl DiskStorage {
         })
     }
 
+    /// Replays a sealed segment, treating a missing file as lost batches.
     fn read_sealed(
         &mut self,
         number: u64,
@@ -463,8 +457,13 @@ impl DiskStorage {
         // Without syncs, a power loss may keep the bookmark but lose the batches before it.
         let offsets = bookmark.last_at..end;
         let mut cursor = Cursor::open(self.files(), &self.path, header.number, offsets).ok()?;
-        let is_last = |number: u64| number.wrapping_add(1) == bookmark.next && covers_first;
-        if cursor.take(header.salt, is_last).ok()?.is_none() {
+        let is_bookmarked_batch =
+            |number: u64| number.wrapping_add(1) == bookmark.next && covers_first;
+        if cursor
+            .take(header.salt, is_bookmarked_batch)
+            .ok()?
+            .is_none()
+        {
             guard!("bookmark-ahead-of-wal");
             return None;
         }
@@ -482,8 +481,8 @@ impl DiskStorage {
         Some(last.extent)
     }
 
-    /// Adds a segment to the index, with a cursor past its header or `bookmarked` part. Returns
-    /// `None` if the file is missing.
+    /// Adds a segment to the index, and returns its header and a cursor at the first record to
+    /// replay, or `None` if the file is missing.
     fn open_segment(
         &mut self,
         number: u64,
@@ -491,8 +490,8 @@ impl DiskStorage {
         role: SegmentRole,
     ) -> Result<Option<(SegmentHeader, Cursor)>, StorageError> {
         let bookmarked = bookmarked.filter(|extent| extent.header.number == number);
-        let from = bookmarked.map_or(0, |extent| extent.end);
-        let mut cursor = match Cursor::open(self.files(), &self.path, number, from..u64::MAX) {
+        let start = bookmarked.map_or(0, |extent| extent.end);
+        let mut cursor = match Cursor::open(self.files(), &self.path, number, start..u64::MAX) {
             Err(StorageError::Damaged(_)) => return Ok(None),
             opened => opened?,
         };
@@ -503,7 +502,7 @@ impl DiskStorage {
             cursor.file().sync_all().map_err(io_error)?;
             if role == SegmentRole::Last {
                 // After a failed sync, the cache may hold batches that will never be written, so
-                // read from the disk. A partly covered page would stay cached.
+                // read from the disk. Cover the whole file, as partial pages stay cached.
                 let size = cursor.file().size().map_err(io_error)?;
                 cursor.file().bypass_cache(0..size);
             }
@@ -517,7 +516,7 @@ impl DiskStorage {
         Ok(Some((header, cursor)))
     }
 
-    /// Reconstructs the header if it is corrupt.
+    /// Reads a segment's header, reconstructing it if it is corrupt.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
         let bytes = cursor.header()?;
         let boot_id = self.identity.boot_id;
@@ -552,39 +551,38 @@ impl DiskStorage {
             };
             let Some(record) = record else { return Ok(end) };
 
-            let number = record.number;
-            let place = record.place();
+            let is_marker = record.number == SAFETY_MARKER;
+            let position = record.place();
             let len = record.len() as u64;
-            if guard!("wal-record-out-of-order", place < next)
-                || (number == SAFETY_MARKER && place == next)
+            if guard!("wal-record-out-of-order", position < next) || (is_marker && position == next)
             {
                 continue;
             }
             let payload = record.payload()?;
             let offsets = cursor.at() - len..cursor.at();
 
-            if place > next {
+            if position > next {
                 tracing::warn!(
                     segment = header.number,
                     first = next,
-                    last = place - 1,
+                    last = position - 1,
                     "WAL batches are missing or do not match their checksums"
                 );
                 self.index.interrupt();
             }
 
-            if number == SAFETY_MARKER {
-                replay.apply_before(place, &payload)?;
+            if is_marker {
+                // The next batch overwrites the marker.
+                replay.apply_before(position, &payload)?;
                 end = offsets.start;
             } else {
-                replay.apply(number, &payload)?;
+                replay.apply(position, &payload)?;
                 end = offsets.end;
                 self.index_records(&payload.batch, offsets);
             }
         }
     }
 
-    /// Loads the store and prepares it for writing.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
         let WalEnd {
             salt,
@@ -609,10 +607,10 @@ impl DiskStorage {
             self.record_safe_point()?;
         }
 
-        // This must come first: we are about to overwrite the safety marker, which may be the only
-        // copy of a corrupt vote. A killed process may also have left the manifest unsynced, and a
-        // power loss must not make it list a segment that we remove below. Without syncs we only do
-        // it after corruption, since the manifest refers to batches that may not be on disk.
+        // Sync the manifest before overwriting the safety marker, which may be the only copy of a
+        // corrupt vote, and before removing segments that an older manifest lists. Without syncs,
+        // do so only after corruption, since the manifest refers to batches that may not be on
+        // disk.
         if has_gap {
             self.manifest.sync()?;
         } else {
@@ -657,7 +655,7 @@ impl DiskStorage {
         if self.safety() == Safety::Synced {
             self.files().sync_directory(&manifest_path(&self.path))?;
         }
-        // For the same reason, a power loss must not bring back a removed file.
+        // A power loss must not bring back the removed files either.
         self.files().sync_directory(&self.path)?;
 
         self.current = Some(current);
@@ -676,8 +674,8 @@ impl DiskStorage {
         Ok(false)
     }
 
-    /// Segment files outside `first..=last`, which were being removed or prepared. Fails if a later
-    /// one holds data.
+    /// Returns the segment files outside `first..=last`, which were being removed or prepared.
+    /// Fails if a later one holds data.
     fn unlisted(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
         let mut numbers = segments_in(self.files(), &self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
@@ -760,7 +758,6 @@ impl DiskStorage {
         )
     }
 
-    /// Exposes the written batches, which must be persisted, to readers.
     fn publish(&mut self) {
         verify!(
             self.current_mut().is_persisted(),
@@ -774,7 +771,8 @@ impl DiskStorage {
         &self.contents.stored().log
     }
 
-    /// A no-op payload; a summary if a recent revision still needs a second copy.
+    /// Returns a payload that changes nothing: a summary if one is pending, or else just the
+    /// position.
     fn mark(&self) -> Payload<'static> {
         if self.summary_due.is_some() {
             self.contents.summary(false)
@@ -783,7 +781,6 @@ impl DiskStorage {
         }
     }
 
-    /// Writes a [`SafePoint`] to the manifest.
     fn record_safe_point(&mut self) -> Result<(), StorageError> {
         verify!(
             self.safe == self.next,
@@ -804,27 +801,27 @@ impl DiskStorage {
         self.summary_due.is_some_and(|due| len >= due)
     }
 
-    /// Buffers a [`Self::mark`] as a batch of its own.
+    /// Buffers a batch that repeats the state, so that a recent revision is stored twice.
     fn put_mark(&mut self) -> Result<(), StorageError> {
-        let mark = self.mark();
+        let payload = self.mark();
         let number = self.next;
         let safe = self.safe;
-        let at = self.current_mut().len();
-        self.current_mut().put(number, safe, &mark)?;
+        let offset = self.current_mut().len();
+        self.current_mut().put(number, safe, &payload)?;
         self.next = number + 1;
         self.known_safe = safe;
 
         // Repeat the summary if this one is still too close to the latest revision.
-        let far_enough = self.revised_at + SUMMARY_DISTANCE;
-        if self.summary_due.is_some() && at < far_enough {
-            self.summary_due = Some(far_enough);
+        let min_offset = self.revised_at + SUMMARY_DISTANCE;
+        if self.summary_due.is_some() && offset < min_offset {
+            self.summary_due = Some(min_offset);
         } else {
             self.summary_due = None;
         }
         Ok(())
     }
 
-    /// Writes a safety marker, if all batches are persisted and the disk doesn't say so yet.
+    /// Writes a safety marker if all batches are persisted and no record says so yet.
     fn write_marker(&mut self) -> Result<(), StorageError> {
         if self.known_safe == self.safe || self.safe != self.next {
             return Ok(());
@@ -836,14 +833,15 @@ impl DiskStorage {
         self.current_mut().mark(safe, &marker)
     }
 
-    /// Records the end of the WAL in the manifest, because a marker would be lost with the last
+    /// Records the end of the WAL in the manifest, where it survives the loss of the WAL's last
     /// page.
     ///
     /// Without syncs, only revisions are recorded. The manifest then reaches the disk before the
     /// WAL, so recording every batch would make each power loss look like corruption.
     fn record_end(&mut self) -> Result<(), StorageError> {
-        let is_stale = self.recorded_revision != self.contents.position().revision
-            || (self.safety() == Safety::Synced && self.recorded_safe < self.safe);
+        let has_new_revision = self.recorded_revision != self.contents.position().revision;
+        let has_new_batches = self.safety() == Safety::Synced && self.recorded_safe < self.safe;
+        let is_stale = has_new_revision || has_new_batches;
         if is_stale && !guard!("wal-register-before-sync", self.safe != self.next) {
             self.record_safe_point()?;
         }
@@ -882,7 +880,6 @@ impl DiskStorage {
         Ok((header, segment))
     }
 
-    /// Seals the current segment and starts a new one.
     fn roll_segment(&mut self) -> Result<(), StorageError> {
         self.current_mut().persist()?;
         self.publish();
@@ -894,7 +891,6 @@ impl DiskStorage {
             "the manifest lists only persisted segments"
         );
 
-        // This makes the segment part of the WAL.
         self.manifest.put(ManifestKey::Last, self.number + 1)?;
         self.index.add_segment(header, segment.len());
         self.current = Some(segment);
@@ -924,14 +920,14 @@ impl DiskStorage {
 
         let (extents, points) = self.index.to_parts();
         let summary = self.contents.summary(true);
-        let highest = self
+        let highest_indexes = self
             .sealed
             .iter()
             .map(|sealed| sealed.highest)
             .chain([self.highest]);
         let segments = extents
             .into_iter()
-            .zip(highest)
+            .zip(highest_indexes)
             .map(|(extent, highest)| BookmarkedSegment { extent, highest });
         let bookmark = Bookmark {
             next: self.next,
@@ -944,12 +940,12 @@ impl DiskStorage {
         let files = Arc::clone(self.files());
         let path = self.path.clone();
         let boot_id = self.identity.boot_id;
-        let earlier = self.bookmarking.take();
+        let previous_write = self.bookmarking.take();
         let write = move || {
-            if let Some(earlier) = earlier {
-                _ = earlier.join();
+            if let Some(previous_write) = previous_write {
+                _ = previous_write.join();
             }
-            // Failure only slows down the next startup.
+            // Failure only slows the next startup.
             bookmark.write(&files, &path, boot_id).map_err(io_error)
         };
         self.bookmarking = Some(Task::spawn(self.files(), write)?);
@@ -995,12 +991,12 @@ impl DiskStorage {
         );
 
         // Chain onto any earlier removal, because an idle node has no later sync to retry from.
-        let earlier = self.removing.take();
+        let previous_removal = self.removing.take();
         let path = self.path.clone();
         let manifest = self.manifest.clone();
         let config = self.config.clone();
         let removal = move || {
-            await_removal(earlier)?;
+            await_removal(previous_removal)?;
             remove_segments(&path, &manifest, &numbers, &config)
         };
         self.removing = Some(Task::spawn(self.files(), removal)?);
@@ -1028,6 +1024,7 @@ impl DiskStorage {
 
         await_removal(self.removing.take())?;
 
+        // If every entry is compacted, roll over so that the current segment can be removed too.
         if self.highest > 0 && self.log().last() == entry.0 {
             self.roll_segment()?;
             self.sync_all()?;
@@ -1069,6 +1066,7 @@ impl DiskStorage {
             .expect("the store is loaded before it is written")
     }
 
+    /// Buffers `batch`, first starting a new segment or repeating the summary if necessary.
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
         if batch.starts_afresh || self.current_mut().len() >= self.config.segment_bytes() {
             self.roll_segment()?;
@@ -1080,20 +1078,20 @@ impl DiskStorage {
         let payload = self.contents.payload(batch);
         let number = self.next;
         let safe = self.safe;
-        let at = self.current_mut().len();
+        let offset = self.current_mut().len();
         self.current_mut().put(number, safe, &payload)?;
         self.known_safe = safe;
         self.next += 1;
 
-        self.apply(batch, at);
+        self.apply(batch, offset);
         if batch.follows_checkpoint || self.bookmark_due.is_some() {
-            self.bookmark_due = Some(at);
+            self.bookmark_due = Some(offset);
         }
         self.prepare_next()
     }
 
-    /// Updates the in-memory state for a batch just written at offset `at`.
-    fn apply(&mut self, batch: &Persist, at: u64) {
+    /// Updates the in-memory state for a batch just written at `offset`.
+    fn apply(&mut self, batch: &Persist, offset: u64) {
         let end = self.current_mut().len();
         let revision = self.contents.position().revision;
         self.contents.apply(batch);
@@ -1103,10 +1101,9 @@ impl DiskStorage {
         }
 
         if batch.compacted.is_some() || batch.is_truncation() {
-            // The log may have shrunk.
             self.replace_from(self.log().last() + 1);
         }
-        self.index_records(batch, at..end);
+        self.index_records(batch, offset..end);
     }
 
     fn index_records(&mut self, batch: &Persist, offsets: Range<u64>) {
@@ -1141,27 +1138,27 @@ impl DiskStorage {
 
 impl Storage for DiskStorage {
     fn write(&mut self, batch: &Persist) -> Result<(), StorageError> {
-        let written = self.write_batch(batch);
-        self.has_failed |= written.is_err();
-        written
+        let result = self.write_batch(batch);
+        self.has_failed |= result.is_err();
+        result
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        let synced = self.sync_all();
-        self.has_failed |= synced.is_err();
-        synced
+        let result = self.sync_all();
+        self.has_failed |= result.is_err();
+        result
     }
 
     fn mark_safe(&mut self) -> Result<(), StorageError> {
-        let marked = self.write_marker();
-        self.has_failed |= marked.is_err();
-        marked
+        let result = self.write_marker();
+        self.has_failed |= result.is_err();
+        result
     }
 
     fn on_idle(&mut self) -> Result<(), StorageError> {
-        let registered = self.adapt_to_free_space().and_then(|()| self.record_end());
-        self.has_failed |= registered.is_err();
-        registered
+        let result = self.adapt_to_free_space().and_then(|()| self.record_end());
+        self.has_failed |= result.is_err();
+        result
     }
 
     fn load(&mut self) -> Result<Stored, StorageError> {
@@ -1179,7 +1176,7 @@ impl Drop for DiskStorage {
             && !std::thread::panicking()
             && !guard!("wal-close-after-failure", self.has_failed)
         {
-            // Failure is harmless: it leaves the same state as a crash.
+            // Failure leaves the same state as a crash.
             let closed = self.sync().and_then(|()| self.record_safe_point());
             if let Err(error) = closed {
                 tracing::warn!(
@@ -1195,16 +1192,20 @@ impl Drop for DiskStorage {
 
 /// What follows the last batch that could be replayed in sequence.
 struct Remainder {
-    /// The highest `safe` in any record.
     claimed_safe: u64,
     /// One past the highest batch number, or 0 if there are no batches.
     written: u64,
 }
 
-fn scan_remainder(cursor: &mut Cursor, salt: u64, at: u64) -> Result<Remainder, StorageError> {
-    // A mark before `at` is stale, because the disk lost its later values.
+/// Scans the records after `replay_end`, up to the high-water mark.
+fn scan_remainder(
+    cursor: &mut Cursor,
+    salt: u64,
+    replay_end: u64,
+) -> Result<Remainder, StorageError> {
+    // A mark before `replay_end` is stale, because the disk lost its later values.
     if let Some(mark) = high_water::read(cursor.file(), salt)
-        && !guard!("wal-high-water-before-end", mark < at)
+        && !guard!("wal-high-water-before-end", mark < replay_end)
     {
         cursor.limit(mark);
     }
@@ -1213,6 +1214,7 @@ fn scan_remainder(cursor: &mut Cursor, salt: u64, at: u64) -> Result<Remainder, 
     let mut written = 0;
     while let Some(record) = cursor.find(salt)? {
         claimed_safe = claimed_safe.max(record.safe);
+        // A safety marker's number wraps to 0, so it doesn't count.
         written = written.max(record.number.wrapping_add(1));
     }
     Ok(Remainder {
@@ -1233,7 +1235,7 @@ fn remove_segments(
     };
     let files = config.files();
 
-    // This takes them out of the WAL.
+    // Unlist the segments first, because a listed one without a file means corruption.
     manifest.put(ManifestKey::First, last + 1)?;
     for number in others {
         remove_segment(files, path, *number)?;
@@ -1241,9 +1243,8 @@ fn remove_segments(
 
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
-    if size.is_ok_and(|size| size / 2 <= segment::file_len(config))
-        && space::can_spare(files, path, config.segment_bytes())
-    {
+    let is_reusable = size.is_ok_and(|size| size / 2 <= segment::file_len(config));
+    if is_reusable && space::can_spare(files, path, config.segment_bytes()) {
         files.rename(&file, &spare_path(path)).map_err(io_error)
     } else {
         remove_segment(files, path, *last)
