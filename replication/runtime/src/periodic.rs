@@ -19,10 +19,10 @@ impl Periodic {
 
     /// Starts a thread that calls `task` immediately, and then four times a second.
     pub fn spawn(name: String, mut task: impl FnMut() + Send + 'static) -> io::Result<Self> {
-        let (stop, is_stopped) = bounded(0);
+        let (stop, stopped) = bounded(0);
         let thread = thread::Builder::new().name(name).spawn(move || {
             task();
-            while is_stopped.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 task();
             }
         })?;

@@ -1,7 +1,7 @@
 //! Runs a gateway, router or aggregator on a thread.
 //!
 //! [`shell::start`] is generic, so a role's event loop is compiled in the calling crate. These
-//! wrappers make sure that's an optimized one. They fail as [`shell::start`] does.
+//! wrappers make sure that it is compiled here, with optimizations.
 
 use std::net::UdpSocket;
 

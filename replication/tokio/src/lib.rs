@@ -185,38 +185,39 @@ impl<S: Interface> AsyncClient<S> {
     pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
-            let (renewed, confirmed) = oneshot::channel();
+            let (caller, confirmation) = oneshot::channel();
             let timeout = {
                 let mut state = driver.shared.state();
-                let asked = state.connection.begin_renewal();
+                let requested_at = state.connection.begin_renewal();
                 state.renewing.retain(|renewal| !renewal.caller.is_closed());
                 state.renewing.push(Renewal {
-                    asked,
-                    caller: renewed,
+                    asked: requested_at,
+                    caller,
                 });
                 state.connection.core().core().config().timeout
             };
 
             driver.shared.changed.notify_one();
-            tokio::time::timeout(timeout, confirmed).await == Ok(Ok(()))
+            tokio::time::timeout(timeout, confirmation).await == Ok(Ok(()))
         }
     }
 
+    /// Starts ending the session with `begin`, and waits until the driver task sees it finish.
     fn end(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
-            let (closed, confirmed) = oneshot::channel();
+            let (caller, confirmation) = oneshot::channel();
             {
                 let mut state = driver.shared.state();
                 if state.has_ended {
                     return;
                 }
                 begin(&mut state.connection);
-                state.closing.push(closed);
+                state.closing.push(caller);
             }
 
             driver.shared.changed.notify_one();
-            _ = confirmed.await;
+            _ = confirmation.await;
         }
     }
 
@@ -227,7 +228,8 @@ impl<S: Interface> AsyncClient<S> {
         self.driver.shared.state().connection.last_error()
     }
 
-    /// The returned future owns everything it needs, so that it can be spawned.
+    /// Runs one operation and decodes its reply. The future owns everything it needs, so that it
+    /// can be spawned.
     fn run(
         &self,
         class: Class,
@@ -317,11 +319,9 @@ impl<S> Drop for Subscription<S> {
     }
 }
 
-/// One subscription's unread events.
 #[derive(Debug, Default)]
 struct EventQueue {
     events: VecDeque<Event>,
-    /// The total cost of `events`.
     bytes: usize,
     /// Events lost after those in `events`, to overflow or as reported by the session.
     missed: u64,
@@ -339,6 +339,8 @@ impl EventQueue {
         }
     }
 
+    /// Queues `event`, or only records its loss if the queue is full. After a loss, nothing is
+    /// queued until the subscriber has been told, which keeps events in order.
     fn push(&mut self, event: Event) {
         let has_capacity = self.bytes < QUEUE_BYTES && self.missed == 0 && !self.has_session_ended;
 
@@ -356,6 +358,7 @@ impl EventQueue {
         self.wake();
     }
 
+    /// Returns the next queued event, followed by what was recorded instead of queued.
     fn take(&mut self) -> Option<Event> {
         if let Some(event) = self.events.pop_front() {
             self.bytes -= Self::cost(&event);
@@ -402,12 +405,10 @@ struct State {
     connection: Connection,
     /// Sorted by ticket.
     waiting: VecDeque<PendingCall>,
-    /// Callers waiting for the session to end.
     closing: Vec<oneshot::Sender<()>>,
     renewing: Vec<Renewal>,
     /// Keyed by subscription id.
     queues: BTreeMap<u64, EventQueue>,
-    /// The last subscription id issued.
     subscriptions: u64,
     /// The driver task has ended, along with its runtime.
     has_ended: bool,
@@ -426,6 +427,7 @@ struct Renewal {
 }
 
 impl Driver {
+    /// Registers the connection's socket with tokio and spawns the driver task.
     fn start(connection: Connection) -> Result<Self, ConnectError> {
         let socket = connection
             .socket()
@@ -455,6 +457,7 @@ impl Driver {
         Ok(Self { shared, task })
     }
 
+    /// Waits for a slot, submits the operation and awaits its result.
     async fn run(&self, class: Class, request: Bytes) -> Answer {
         let (_permit, waited) = self.shared.acquire_permit().await;
         let mut operation = Operation::submit(&self.shared, class, request, waited)?;
@@ -487,13 +490,13 @@ impl Shared {
             return (permit, Duration::ZERO);
         }
 
-        let began = self.state().connection.now();
+        let started_at = self.state().connection.now();
         let permit = self
             .permits
             .acquire()
             .await
             .expect("the semaphore is never closed");
-        (permit, self.state().connection.now().since(began))
+        (permit, self.state().connection.now().since(started_at))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -501,7 +504,7 @@ impl Shared {
     }
 }
 
-/// The driver task.
+/// The driver task, which runs a turn whenever a caller, the socket or a timer needs one.
 async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
     loop {
         let timeout = shared.0.state().turn();
@@ -558,18 +561,23 @@ impl State {
             }
         }
         if !self.renewing.is_empty() {
-            let used = self.connection.core().core().session_used();
-            for renewal in self
-                .renewing
-                .extract_if(.., |renewal| used >= Some(renewal.asked))
-            {
-                _ = renewal.caller.send(());
-            }
-            if !self.connection.core().core().is_renewing() {
-                self.renewing.clear();
-            }
+            self.complete_renewals();
         }
         self.connection.poll_after()
+    }
+
+    /// Notifies the callers whose renewal is confirmed. If no renewal is in progress any more, the
+    /// others are dropped, which they see as failure.
+    fn complete_renewals(&mut self) {
+        let used_at = self.connection.core().core().session_used();
+        let is_confirmed = |renewal: &mut Renewal| used_at >= Some(renewal.asked);
+        for renewal in self.renewing.extract_if(.., is_confirmed) {
+            _ = renewal.caller.send(());
+        }
+
+        if !self.connection.core().core().is_renewing() {
+            self.renewing.clear();
+        }
     }
 
     /// Copies new events to every subscription, and returns whether there were any.
@@ -586,14 +594,14 @@ impl State {
 
     fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Answer>> {
         // Fast path: most operations complete in ticket order.
-        let at = if self.waiting.front()?.ticket == ticket {
+        let index = if self.waiting.front()?.ticket == ticket {
             0
         } else {
             self.waiting
                 .binary_search_by_key(&ticket, |call| call.ticket)
                 .ok()?
         };
-        self.waiting.remove(at).map(|call| call.caller)
+        self.waiting.remove(index).map(|call| call.caller)
     }
 
     fn complete(&mut self, completions: Vec<Completion>) {
@@ -605,7 +613,8 @@ impl State {
         }
     }
 
-    /// Fails all operations. Going through the core tells us which were never sent.
+    /// Fails all operations. They are cancelled in the core, which knows which ones were never
+    /// sent.
     fn cancel_all(&mut self, reason: &str) {
         let tickets = self.waiting.iter().map(|call| call.ticket);
         for completion in self.connection.give_up(tickets) {

@@ -40,10 +40,9 @@ struct Assembly {
     records: Vec<StoredRecord>,
     /// The bytes after the last complete record.
     partial: BytesMut,
-    /// Number of the first missing piece.
     next: u64,
     early: BTreeMap<u64, Bytes>,
-    /// Set by a short piece, which marks the end of the stream.
+    /// Whether a short piece marked the end of the stream, or no valid record can follow.
     is_complete: bool,
 }
 
@@ -59,6 +58,7 @@ impl Assembly {
         }
     }
 
+    /// Stores a piece, then parses the records in all pieces that are now contiguous.
     fn add(&mut self, number: u64, piece: Bytes) {
         self.early.insert(number, piece);
         while !self.is_complete
@@ -69,8 +69,8 @@ impl Assembly {
             while let Some(record) = StoredRecord::parse(&mut self.partial) {
                 self.records.push(record);
             }
-            self.is_complete =
-                piece.len() != CHUNK_LEN || self.partial.len() > StoredRecord::LEN_MAX;
+            let is_last_piece = piece.len() != CHUNK_LEN;
+            self.is_complete = is_last_piece || self.partial.len() > StoredRecord::LEN_MAX;
         }
     }
 
@@ -105,7 +105,8 @@ impl Operator<dyn Transport + '_> {
                 last: None,
                 offset: 0,
             });
-            let report = decode(address, &self.ask_one(address, request, SILENCE_MAX).await?)?;
+            let reply = self.ask_one(address, request, SILENCE_MAX).await?;
+            let report = decode(address, &reply)?;
             let cluster = ClusterId(report.cluster);
             let status = report.status.ok_or(OperatorError::Unreadable { address })?;
 
@@ -140,7 +141,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Queries still unanswered on return are left in `in_flight`, mapped to their piece numbers.
+    /// Fetches the entries up to `last` into `assembly`, until it is complete or the batch is full.
+    /// Unanswered queries are left in `in_flight`, mapped to their piece numbers.
     async fn copy_pieces(
         &mut self,
         address: Address,
@@ -152,17 +154,17 @@ impl Operator<dyn Transport + '_> {
         let no_reply = || OperatorError::NoReply {
             asked: vec![address],
         };
-        let end = self.now() + BATCH_TIME;
+        let deadline = self.now() + BATCH_TIME;
         let mut window = ChunkWindow::new(PIECES_AHEAD_MAX as usize);
         let mut next_to_request = assembly.next;
-        let mut heard_at = self.now();
+        let mut last_reply_at = self.now();
 
         while !assembly.is_complete {
-            let is_full = self.now() >= end || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
+            let is_full = self.now() >= deadline || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
             if is_full && !assembly.records.is_empty() {
                 break;
             }
-            if self.now().since(heard_at) >= SILENCE_MAX {
+            if self.now().since(last_reply_at) >= SILENCE_MAX {
                 return Err(no_reply());
             }
 
@@ -170,9 +172,9 @@ impl Operator<dyn Transport + '_> {
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
-            for number in
-                (next_to_request..assembly.next + PIECES_AHEAD_MAX).take(window.available())
-            {
+
+            let requestable = next_to_request..assembly.next + PIECES_AHEAD_MAX;
+            for number in requestable.take(window.available()) {
                 let ticket = match self.submit(address, encode(assembly.query(number, last))) {
                     Ok(ticket) => ticket,
                     Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
@@ -190,8 +192,8 @@ impl Operator<dyn Transport + '_> {
                 let Outcome::Ok(reply) = completion.outcome else {
                     return Err(no_reply());
                 };
-                heard_at = self.now();
-                window.arrived(heard_at, number);
+                last_reply_at = self.now();
+                window.arrived(last_reply_at, number);
 
                 let report = decode(address, &reply)?;
                 if report.cluster != cluster.0 {

@@ -69,12 +69,15 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 /// Delay before resending a command that has had no visible effect. Longer than an election.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long to wait for the remaining nodes once a majority agrees on the membership.
-const GRACE: Duration = Duration::from_millis(20);
-/// Replaces [`GRACE`] until a cluster is chosen, since a late reply may reveal a second cluster.
-const GRACE_FOR_CHOICE: Duration = Duration::from_millis(100);
-/// How long a refusal that depends on the leader's view of its followers or log must persist to be
-/// final. A new leader needs a moment to hear from all followers.
-const REFUSAL_LASTS: Duration = Duration::from_millis(500);
+const GRACE_PERIOD: Duration = Duration::from_millis(20);
+/// The longer grace period until a cluster is chosen, since a late reply may reveal a second one.
+const CLUSTER_CHOICE_GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// How long a `NoQuorum` or `Conflict` refusal must persist to be final, because a new leader needs
+/// a moment to hear from all followers.
+const REFUSAL_FINAL_AFTER: Duration = Duration::from_millis(500);
+/// How long a node's view of the leader must hold before it is trusted, since a single report can
+/// mislead during an election.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// A client that sends admin commands to a group and queries the status of its nodes.
 ///
@@ -95,14 +98,12 @@ pub struct Operator<T: ?Sized> {
 
 /// How to tell that a command has taken effect.
 enum Goal<'a> {
-    /// A predicate on the newest membership report.
     Members(&'a mut dyn FnMut(&MembersReport) -> bool),
     /// A predicate on the leader's status. Not evaluated while a membership or settings change is
     /// uncommitted.
     Leader(&'a mut dyn FnMut(&StatusReport) -> bool),
 }
 
-/// When, and in which term, a command was last accepted.
 #[derive(Clone, Copy)]
 struct Acceptance {
     at: Instant,
@@ -112,7 +113,6 @@ struct Acceptance {
 /// Retry state of one command.
 #[derive(Default)]
 struct Attempts {
-    /// Why the last attempt failed.
     failure: Option<OperatorError>,
     refused_since: Option<RefusedSince>,
     /// A leader accepted the command, or may have and the reply was lost.
@@ -121,7 +121,6 @@ struct Attempts {
     incarnation: Option<Incarnation>,
 }
 
-/// An unbroken run of refusals by one node.
 #[derive(Clone, Copy)]
 struct RefusedSince {
     by: Address,
@@ -147,7 +146,7 @@ impl Attempts {
             return Ok(report.precondition());
         };
         if report.has_later_membership {
-            // The report doesn't show what the command would act on, so it must not act.
+            // The report doesn't show the latest membership, so return a precondition that fails.
             return Ok(Precondition::default());
         }
 
@@ -157,7 +156,8 @@ impl Attempts {
             _ => membership.last_incarnations().get(&node).copied(),
         };
         let current = current.unwrap_or(Incarnation(0));
-        if current > *self.incarnation.get_or_insert(current) {
+        let original = *self.incarnation.get_or_insert(current);
+        if current > original {
             return Err(OperatorError::OtherIncarnation(node));
         }
 
@@ -232,8 +232,7 @@ impl Operator<dyn Transport + '_> {
 
     /// Returns the status of the node whose `requests` address is `address`.
     ///
-    /// # Errors
-    /// Fails if the node doesn't reply with a status within `timeout`.
+    /// Fails if the node doesn't reply within `timeout`.
     pub async fn status(
         &mut self,
         address: Address,
@@ -276,28 +275,23 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<MembersReport, OperatorError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
+            let deadline = self.now() + timeout;
             let mut newest: Option<MembersReport> = None;
             // Kept across rounds, because the last one may be too short for any reply.
             let mut refusals = BTreeMap::new();
             loop {
-                let known = self.known_addresses();
+                let queried = self.known_addresses();
                 let target = self.target;
                 let grace = if target.is_chosen() {
-                    GRACE
+                    GRACE_PERIOD
                 } else {
-                    GRACE_FOR_CHOICE
+                    CLUSTER_CHOICE_GRACE_PERIOD
                 };
-                let grace_after = |replies: &Replies| {
-                    if is_agreed(&reports_for(target, replies)) {
-                        Some(grace)
-                    } else {
-                        None
-                    }
-                };
-                let timeout = end.since(self.now()).min(TIMEOUT);
+                let grace_after =
+                    |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
+                let timeout = deadline.since(self.now()).min(TIMEOUT);
                 let replies = self
-                    .ask_until(&known, Query::Members.encode(), timeout, grace_after)
+                    .ask_until(&queried, Query::Members.encode(), timeout, grace_after)
                     .await?;
 
                 self.target.choose_among(&reports_for(target, &replies))?;
@@ -307,27 +301,30 @@ impl Operator<dyn Transport + '_> {
                     .iter()
                     .map(|(_, report)| report.clone())
                     .chain(earlier)
-                    .max_by_key(order);
+                    .max_by_key(recency);
+
                 if let Some(report) = &newest {
                     self.learnt = request_addresses(report);
-                    let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
-                    if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
+                    let has_queried_all = self.learnt.iter().all(|member| queried.contains(member));
+                    if report.leader.is_some() && (has_queried_all || is_agreed(&reports)) {
                         return Ok(report.clone());
                     }
                 }
 
                 self.record_refusals(&replies, &mut refusals);
                 let have_all_refused =
-                    !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
-                if self.now() >= end || (newest.is_none() && have_all_refused) {
-                    return newest
-                        .ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
+                    !queried.is_empty() && queried.iter().all(|node| refusals.contains_key(node));
+                if self.now() >= deadline || (newest.is_none() && have_all_refused) {
+                    return newest.ok_or_else(|| {
+                        explain_missing_report(refusals.into_values().collect(), queried)
+                    });
                 }
                 self.pause().await?;
             }
         })
     }
 
+    /// Tracks, for each node that replied, why it provided no membership report.
     fn record_refusals(&self, replies: &Replies, refusals: &mut BTreeMap<Address, OperatorError>) {
         for (address, reply) in replies {
             let Some(reply) = reply else {
@@ -342,23 +339,21 @@ impl Operator<dyn Transport + '_> {
 
     /// Returns the seeds, which can change with DNS, followed by the last known members.
     fn known_addresses(&mut self) -> Vec<Address> {
-        let mut known = self
+        let mut addresses = self
             .transport
             .with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
         let others: Vec<Address> = self
             .learnt
             .iter()
             .copied()
-            .filter(|at| !known.contains(at))
+            .filter(|member| !addresses.contains(member))
             .collect();
-        known.extend(others);
-        known
+        addresses.extend(others);
+        addresses
     }
 
-    /// Returns the membership that the node at `address` reports.
-    ///
-    /// # Errors
-    /// Fails if the node sends no report, or belongs to another group or cluster.
+    /// Returns the membership that the node at `address` reports, or an error if that node belongs
+    /// to another group or cluster.
     pub async fn members_of(
         &mut self,
         address: Address,
@@ -393,24 +388,24 @@ impl Operator<dyn Transport + '_> {
             return Ok(());
         }
 
-        let cluster_in = |replies: &Replies| {
-            replies.iter().find_map(|(at, reply)| {
+        let find_cluster = |replies: &Replies| {
+            replies.iter().find_map(|(address, reply)| {
                 let status = StatusReport::decode(reply.clone()?).ok()?;
                 if status.node != u32::from(node) {
                     return None;
                 }
-                target.check_group(*at, GroupId(status.group)).ok()?;
+                target.check_group(*address, GroupId(status.group)).ok()?;
                 Some(ClusterId(status.cluster))
             })
         };
 
-        let known = self.known_addresses();
-        let grace_after = |replies: &Replies| cluster_in(replies).map(|_| Duration::ZERO);
+        let addresses = self.known_addresses();
+        let grace_after = |replies: &Replies| find_cluster(replies).map(|_| Duration::ZERO);
         let replies = self
-            .ask_until(&known, Query::Status.encode(), TIMEOUT, grace_after)
+            .ask_until(&addresses, Query::Status.encode(), TIMEOUT, grace_after)
             .await?;
         self.target
-            .choose(cluster_in(&replies).unwrap_or(ClusterId::UNKNOWN));
+            .choose(find_cluster(&replies).unwrap_or(ClusterId::UNKNOWN));
         Ok(())
     }
 
@@ -423,9 +418,9 @@ impl Operator<dyn Transport + '_> {
         &mut self,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         loop {
-            let report = self.members(end.since(self.now())).await?;
+            let report = self.members(deadline.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
                 let address = leader.addresses.requests;
                 let replies = self
@@ -438,7 +433,7 @@ impl Operator<dyn Transport + '_> {
                 }
             }
 
-            if self.now() >= end {
+            if self.now() >= deadline {
                 return Err(OperatorError::NoLeader {
                     epoch: report.membership.epoch,
                 });
@@ -453,10 +448,10 @@ impl Operator<dyn Transport + '_> {
     /// [`OperatorError::NoLeader`] if no leader reports them within `timeout`, or
     /// [`OperatorError::NoReply`] if no node replies.
     pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         loop {
             let report = self
-                .members_by_leader(end.since(self.now()).max(TIMEOUT))
+                .members_by_leader(deadline.since(self.now()).max(TIMEOUT))
                 .await?;
             let leader =
                 Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
@@ -464,7 +459,7 @@ impl Operator<dyn Transport + '_> {
                 return Ok(service);
             }
 
-            if self.now() >= end {
+            if self.now() >= deadline {
                 return Err(OperatorError::NoLeader {
                     epoch: report.membership.epoch,
                 });
@@ -487,7 +482,7 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
         let grace_after = |replies: &Replies| {
             let has_reply = replies.iter().any(|(_, reply)| reply.is_some());
-            if has_reply { Some(GRACE) } else { None }
+            has_reply.then_some(GRACE_PERIOD)
         };
         let replies = self
             .ask_until(nodes, Query::Service.encode(), timeout, grace_after)
@@ -513,17 +508,18 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Accepted, OperatorError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
+            let deadline = self.now() + timeout;
             let mut attempts = Attempts::default();
             loop {
-                if let Some(report) = self.members_for(&mut attempts, end).await?
-                    && let Some(accepted) =
-                        self.attempt(command, &report, &mut attempts, end).await?
+                if let Some(report) = self.members_for(&mut attempts, deadline).await?
+                    && let Some(accepted) = self
+                        .attempt(command, &report, &mut attempts, deadline)
+                        .await?
                 {
                     return Ok(accepted);
                 }
 
-                if self.now() >= end
+                if self.now() >= deadline
                     && let Some(failure) = attempts.failure.take()
                 {
                     return Err(failure);
@@ -538,14 +534,14 @@ impl Operator<dyn Transport + '_> {
     async fn members_for(
         &mut self,
         attempts: &mut Attempts,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<Option<MembersReport>, OperatorError> {
-        let left = end.since(self.now());
-        match self.members(left).await {
+        let remaining = deadline.since(self.now());
+        match self.members(remaining).await {
             Ok(report) => Ok(Some(report)),
             Err(error) if error.is_silence() => {
                 // Silence in a truncated last round says nothing about the nodes.
-                if left >= TIMEOUT || attempts.failure.is_none() {
+                if remaining >= TIMEOUT || attempts.failure.is_none() {
                     attempts.failure = Some(error);
                 }
                 Ok(None)
@@ -561,22 +557,25 @@ impl Operator<dyn Transport + '_> {
         command: &AdminCommand,
         report: &MembersReport,
         attempts: &mut Attempts,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<Option<Accepted>, OperatorError> {
-        let Some(to) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
+        let Some(leader) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
             attempts.failure = Some(OperatorError::NoLeader {
                 epoch: report.membership.epoch,
             });
             return Ok(None);
         };
 
-        let refused_since = attempts.refused_since.take().filter(|run| run.by == to);
-        let timeout = end.since(self.now()).min(TIMEOUT);
+        let refused_since = attempts
+            .refused_since
+            .take()
+            .filter(|streak| streak.by == leader);
+        let timeout = deadline.since(self.now()).min(TIMEOUT);
 
         let mut precondition = Precondition::default();
         if command.has_precondition() {
-            match self.members_of(to, timeout).await {
-                Ok(seen) => precondition = attempts.precondition(command, &seen)?,
+            match self.members_of(leader, timeout).await {
+                Ok(report) => precondition = attempts.precondition(command, &report)?,
                 Err(error)
                     if error.is_silence()
                         || matches!(error, OperatorError::OtherCluster { .. }) =>
@@ -588,7 +587,7 @@ impl Operator<dyn Transport + '_> {
             }
         }
 
-        let failure = match self.send(to, command, precondition, timeout).await {
+        let failure = match self.send(leader, command, precondition, timeout).await {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
@@ -608,9 +607,12 @@ impl Operator<dyn Transport + '_> {
                 match reason {
                     RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => {}
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
-                        let run = refused_since.unwrap_or(RefusedSince { by: to, since: now });
-                        attempts.refused_since = Some(run);
-                        if now.since(run.since) >= REFUSAL_LASTS {
+                        let streak = refused_since.unwrap_or(RefusedSince {
+                            by: leader,
+                            since: now,
+                        });
+                        attempts.refused_since = Some(streak);
+                        if now.since(streak.since) >= REFUSAL_FINAL_AFTER {
                             return Err(error);
                         }
                     }
@@ -636,28 +638,29 @@ impl Operator<dyn Transport + '_> {
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        let end = self.now() + timeout;
-        let seen = self.members_of(address, timeout).await?;
-        let mut precondition = seen.precondition();
+        let deadline = self.now() + timeout;
+        let report = self.members_of(address, timeout).await?;
+        let mut precondition = report.precondition();
 
         loop {
             match self.send(address, command, precondition, timeout).await {
                 Err(OperatorError::Refused(refusal))
-                    if refusal.reason == RefusalReason::Outdated && self.now() < end => {}
+                    if refusal.reason == RefusalReason::Outdated && self.now() < deadline => {}
                 result => return result,
             }
 
             precondition = self.members_of(address, timeout).await?.precondition();
-            if !precondition.cluster().agrees_with(seen.cluster) {
+            if !precondition.cluster().agrees_with(report.cluster) {
                 return Err(OperatorError::OtherCluster {
                     address,
                     found: precondition.cluster(),
-                    chosen: seen.cluster,
+                    chosen: report.cluster,
                 });
             }
         }
     }
 
+    /// Sends `command` to one node and decodes the reply, turning a refusal into an error.
     async fn send(
         &mut self,
         address: Address,
@@ -700,10 +703,8 @@ impl Operator<dyn Transport + '_> {
 
     /// Sends a command to the leader and waits until `done` accepts the leader's status.
     ///
-    /// Reports are ignored while the leader has an uncommitted membership or settings change.
-    ///
-    /// # Errors
-    /// See [`Operator::command_until`].
+    /// Reports are ignored while the leader has an uncommitted membership or settings change. Fails
+    /// like [`Operator::command_until`].
     pub async fn command_until_status(
         &mut self,
         command: &AdminCommand,
@@ -718,10 +719,7 @@ impl Operator<dyn Transport + '_> {
     /// Adds a node ahead of starting its process, and returns a committed membership that contains
     /// it.
     ///
-    /// Succeeds if the node is already a member.
-    ///
-    /// # Errors
-    /// See [`Operator::command_until`].
+    /// Succeeds if the node is already a member. Fails like [`Operator::command_until`].
     pub async fn add(
         &mut self,
         node: NodeId,
@@ -742,8 +740,7 @@ impl Operator<dyn Transport + '_> {
     /// Removes a node, running or not, and returns a committed membership that neither contains it
     /// nor expects it to rejoin.
     ///
-    /// # Errors
-    /// See [`Operator::command_until`].
+    /// Fails like [`Operator::command_until`].
     pub async fn remove(
         &mut self,
         node: NodeId,
@@ -766,13 +763,9 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> Result<(NodeId, MembersReport), TransferError> {
         let report = self.members(timeout).await?;
-        let before = report.leader.ok_or(TransferError::NoLeader)?;
-        if to.is_none()
-            && report
-                .membership
-                .incoming()
-                .all(|voter| voter.node() == before)
-        {
+        let old_leader = report.leader.ok_or(TransferError::NoLeader)?;
+        let is_old_leader = |voter: MemberId| voter.node() == old_leader;
+        if to.is_none() && report.membership.incoming().all(is_old_leader) {
             return Err(TransferError::OnlyVoter);
         }
 
@@ -789,19 +782,18 @@ impl Operator<dyn Transport + '_> {
         let is_done = |report: &MembersReport| {
             report.leader.is_some_and(|leader| match to {
                 Some(to) => leader == to,
-                None => leader != before,
+                None => leader != old_leader,
             })
         };
         let command = AdminCommand::Transfer(to.map_or(0, u32::from));
         let report = self.command_until(&command, timeout, is_done).await?;
-        Ok((before, report))
+        Ok((old_leader, report))
     }
 
     /// Holds upgrades, so the active version stays the same even when all members run a newer
     /// build.
     ///
-    /// # Errors
-    /// See [`Operator::command_until`].
+    /// Fails like [`Operator::command_until`].
     pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
         let is_held = |leader: &StatusReport| leader.is_upgrade_held;
         self.command_until_status(&AdminCommand::Hold(()), timeout, is_held)
@@ -818,8 +810,8 @@ impl Operator<dyn Transport + '_> {
     /// As for [`Operator::members_by_leader`] and [`Operator::command_until`], plus
     /// [`OperatorError::Unready`] if the leader is still replaying its log after an earlier skip.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
-        let end = self.now() + timeout;
-        let halted_in = |status: &StatusReport| {
+        let deadline = self.now() + timeout;
+        let halted_position = |status: &StatusReport| {
             if status.halted != Some(index) {
                 return None;
             }
@@ -828,22 +820,25 @@ impl Operator<dyn Transport + '_> {
 
         let position = loop {
             let report = self
-                .members_by_leader(end.since(self.now()).max(STEADY))
+                .members_by_leader(deadline.since(self.now()).max(SETTLE_TIME))
                 .await?;
             let Some((_, leader)) = report.leader() else {
                 break 0;
             };
             let status = self
-                .status(leader.addresses.requests, end.since(self.now()).max(STEADY))
+                .status(
+                    leader.addresses.requests,
+                    deadline.since(self.now()).max(SETTLE_TIME),
+                )
                 .await?;
 
-            match halted_in(&status) {
+            match halted_position(&status) {
                 Some(position) => break position,
                 None if !status.skipped.contains(&index) => break 0,
                 None if status.applied >= index => return Ok(()),
                 // The leader is replaying its log after an earlier skip, and may panic on another
                 // operation.
-                None if self.now() < end => self.pause().await?,
+                None if self.now() < deadline => self.pause().await?,
                 None => {
                     let reasons = vec![format!("the leader has not replayed entry {index} yet")];
                     return Err(OperatorError::Unready { timeout, reasons });
@@ -852,23 +847,21 @@ impl Operator<dyn Transport + '_> {
         };
 
         let is_done = |leader: &StatusReport| {
-            leader.skipped.contains(&index) && halted_in(leader) != Some(position)
+            leader.skipped.contains(&index) && halted_position(leader) != Some(position)
         };
         let command = AdminCommand::Skip(Operation {
             index,
             position: position.into(),
         });
-        self.command_until_status(&command, end.since(self.now()), is_done)
+        self.command_until_status(&command, deadline.since(self.now()), is_done)
             .await
     }
 
     /// Releases held upgrades, and waits until the active version has changed.
     ///
     /// The upgrade proceeds even if the nodes in `without` are down. If `without` is empty, this
-    /// also returns when the leader reports that the upgrade is waiting for a member.
-    ///
-    /// # Errors
-    /// See [`Operator::command_until`].
+    /// also returns when the leader reports that the upgrade is waiting for a member. Fails like
+    /// [`Operator::command_until`].
     pub async fn release_upgrade(
         &mut self,
         without: &[NodeId],
@@ -892,31 +885,29 @@ impl Operator<dyn Transport + '_> {
     /// The view must hold for one second, or half of `timeout` if that is shorter. Call this before
     /// [`Operator::recover`], because a single status can mislead: a node has no leader during an
     /// election, and briefly keeps following a dead one.
-    ///
-    /// # Errors
-    /// See [`Operator::status`].
     pub async fn steady_status(
         &mut self,
         address: Address,
         timeout: Duration,
     ) -> Result<Option<StatusReport>, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         let mut status = self.status(address, timeout).await?;
         self.target.check_group(address, GroupId(status.group))?;
 
-        let mut since = self.now();
-        while self.now().since(since) < STEADY.min(timeout / 2) {
-            if self.now() >= end {
+        let settle_time = SETTLE_TIME.min(timeout / 2);
+        let mut stable_since = self.now();
+        while self.now().since(stable_since) < settle_time {
+            if self.now() >= deadline {
                 return Ok(None);
             }
             self.pause().await?;
 
-            let leader = status.leader;
+            let previous_leader = status.leader;
             status = self
-                .status(address, end.since(self.now()).max(STEADY))
+                .status(address, deadline.since(self.now()).max(SETTLE_TIME))
                 .await?;
-            if status.leader != leader {
-                since = self.now();
+            if status.leader != previous_leader {
+                stable_since = self.now();
             }
         }
         Ok(Some(status))
@@ -939,20 +930,22 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Option<MembersReport>, OperatorError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
+            let deadline = self.now() + timeout;
             let has_recovered = |report: &MembersReport| {
                 report.leader == Some(node) && report.membership.members.len() == 1
             };
 
             self.forget_cluster();
-            let seen = self.members_of(address, timeout).await?;
-            if has_recovered(&seen) {
-                return Ok(Some(seen));
+            let initial = self.members_of(address, timeout).await?;
+            if has_recovered(&initial) {
+                return Ok(Some(initial));
             }
 
-            self.learn(request_addresses(&seen));
-            let known = self.known_addresses();
-            let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
+            self.learn(request_addresses(&initial));
+            let addresses = self.known_addresses();
+            let replies = self
+                .ask(&addresses, Query::Members.encode(), TIMEOUT)
+                .await?;
             for (address, report) in reports_for(self.target, &replies) {
                 if let Some(leader) = report.leader {
                     return Err(OperatorError::HasLeader { address, leader });
@@ -968,19 +961,19 @@ impl Operator<dyn Transport + '_> {
                 }
             };
             let command = AdminCommand::Recover(node.into());
-            self.send(address, &command, seen.precondition(), timeout)
+            self.send(address, &command, initial.precondition(), timeout)
                 .await
                 .map_err(undecided)?;
 
             loop {
                 let report = self
-                    .members_of(address, end.since(self.now()).max(STEADY))
+                    .members_of(address, deadline.since(self.now()).max(SETTLE_TIME))
                     .await
                     .map_err(undecided)?;
                 if has_recovered(&report) {
                     return Ok(Some(report));
                 }
-                if self.now() >= end {
+                if self.now() >= deadline {
                     return Ok(None);
                 }
                 self.pause().await?;
@@ -996,17 +989,17 @@ impl Operator<dyn Transport + '_> {
         mut goal: Goal<'a>,
     ) -> BoxFuture<'a, Result<MembersReport, OperatorError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
+            let deadline = self.now() + timeout;
             let mut attempts = Attempts::default();
             let mut accepted: Option<Acceptance> = None;
             // Older memberships prove nothing: a lagging node may report one from before a node
             // joined, which looks like a successful removal.
             let mut epoch_min = 0;
             loop {
-                if let Some(report) = self.members_for(&mut attempts, end).await? {
+                if let Some(report) = self.members_for(&mut attempts, deadline).await? {
                     // Only the leader can tell whether a command conflicts with the current state,
-                    // so we wait until it accepts. The exception is a transfer whose reply was
-                    // lost, since the new leader would obey a retry.
+                    // so the goal counts only after it accepts. The exception is a transfer whose
+                    // reply was lost, since a retry would make the new leader hand over too.
                     let is_transfer = matches!(command, AdminCommand::Transfer(_));
                     let may_be_done =
                         accepted.is_some() || (is_transfer && attempts.failure.is_some());
@@ -1018,12 +1011,13 @@ impl Operator<dyn Transport + '_> {
                     }
 
                     let now = self.now();
-                    let is_due = accepted.is_none_or(|last| {
+                    let should_send = accepted.is_none_or(|last| {
                         last.term != report.term || now.since(last.at) >= RETRY_AFTER
                     });
-                    if is_due
-                        && let Some(Accepted { epoch, .. }) =
-                            self.attempt(command, &report, &mut attempts, end).await?
+                    if should_send
+                        && let Some(Accepted { epoch, .. }) = self
+                            .attempt(command, &report, &mut attempts, deadline)
+                            .await?
                     {
                         if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
                             epoch_min = epoch;
@@ -1039,7 +1033,7 @@ impl Operator<dyn Transport + '_> {
                     }
                 }
 
-                if self.now() >= end
+                if self.now() >= deadline
                     && let Some(failure) = attempts.failure.take()
                 {
                     if attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. }) {
@@ -1052,6 +1046,7 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Evaluates `goal` against `report`, or against the status of the leader that it names.
     async fn is_reached(
         &mut self,
         goal: &mut Goal<'_>,
@@ -1085,7 +1080,6 @@ impl Operator<dyn Transport + '_> {
             .with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
-    /// Waits up to `timeout` for a request to complete, and returns all that have.
     async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
         self.transport
             .completions(timeout)
@@ -1098,6 +1092,7 @@ impl Operator<dyn Transport + '_> {
         self.transport.now()
     }
 
+    /// Sends a request to one node. Fails if it doesn't reply or is still waiting for a cluster.
     fn ask_one(
         &mut self,
         address: Address,
@@ -1131,8 +1126,8 @@ impl Operator<dyn Transport + '_> {
         self.ask_until(nodes, request, timeout, |_| None).await
     }
 
-    /// Like [`Self::ask`], but once the replies suffice, `grace_after` limits the wait for the
-    /// rest.
+    /// Like [`Self::ask`], but can stop early: once `grace_after` returns a duration for the
+    /// replies so far, the remaining nodes get only that much more time.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
@@ -1140,53 +1135,54 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
         grace_after: impl Fn(&Replies) -> Option<Duration>,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
-        let mut end = self.now() + timeout;
+        let mut deadline = self.now() + timeout;
         let mut replies: Vec<(Address, Option<Bytes>)> =
             nodes.iter().map(|node| (*node, None)).collect();
-        let mut waiting = Vec::new();
-        let mut next = 0;
-        while next < nodes.len() || !waiting.is_empty() {
-            while next < nodes.len() {
-                match self.submit(nodes[next], request.clone()) {
-                    Ok(ticket) => waiting.push((ticket, next)),
-                    // The endpoint limits the requests in flight.
-                    Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
+        // Each request's ticket, with the index of its node.
+        let mut in_flight = Vec::new();
+        let mut submitted = 0;
+        while submitted < nodes.len() || !in_flight.is_empty() {
+            while submitted < nodes.len() {
+                match self.submit(nodes[submitted], request.clone()) {
+                    Ok(ticket) => in_flight.push((ticket, submitted)),
+                    Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
                     Err(error) => return Err(error.into()),
                 }
-                next += 1;
+                submitted += 1;
             }
 
-            let left = end.since(self.now());
-            if left.is_zero() {
-                for (ticket, _) in waiting.drain(..) {
+            let remaining = deadline.since(self.now());
+            if remaining.is_zero() {
+                for (ticket, _) in in_flight.drain(..) {
                     self.cancel(ticket);
                 }
                 self.wait(Duration::ZERO).await?;
                 break;
             }
 
-            for completion in self.wait(left).await? {
-                let Some(at) = waiting
+            for completion in self.wait(remaining).await? {
+                let Some(position) = in_flight
                     .iter()
                     .position(|(ticket, _)| *ticket == completion.ticket)
                 else {
                     continue;
                 };
-                let (_, node) = waiting.swap_remove(at);
+                let (_, node_index) = in_flight.swap_remove(position);
                 if let Outcome::Ok(reply) = completion.outcome {
-                    replies[node].1 = Some(reply);
+                    replies[node_index].1 = Some(reply);
                 }
             }
             if let Some(grace) = grace_after(&replies) {
-                end = end.min(self.now() + grace);
+                deadline = deadline.min(self.now() + grace);
             }
         }
 
-        let longest = replies
+        let largest_reply_len = replies
             .iter()
             .filter_map(|(_, reply)| reply.as_ref().map(Bytes::len))
             .max();
-        self.pace.record_reply(self.now(), longest.unwrap_or(0));
+        self.pace
+            .record_reply(self.now(), largest_reply_len.unwrap_or(0));
         self.check_key_accepted(&mut replies)?;
         Ok(replies)
     }
@@ -1219,30 +1215,21 @@ impl Operator<dyn Transport + '_> {
         Ok(())
     }
 
-    /// Waits briefly before the next poll, and longer after large replies.
-    ///
-    /// # Errors
-    /// Fails if the socket is no longer usable.
+    /// Waits briefly before the next poll, and longer after large replies. Fails if the socket
+    /// does.
     pub async fn pause(&mut self) -> Result<(), OperatorError> {
         self.sleep(self.pace.pause(self.now())).await
     }
 
-    /// Waits for `duration` without sending new requests.
-    ///
-    /// # Errors
-    /// Fails if the socket is no longer usable.
+    /// Waits for `duration` without sending new requests. Fails if the socket does.
     pub async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
-        let end = self.now() + duration;
-        while self.now() < end {
-            self.wait(end.since(self.now())).await?;
+        let deadline = self.now() + duration;
+        while self.now() < deadline {
+            self.wait(deadline.since(self.now())).await?;
         }
         Ok(())
     }
 }
-
-/// How long a node's view of the leader must hold before it is trusted, since a single report can
-/// mislead during an election.
-const STEADY: Duration = Duration::from_secs(1);
 
 /// The queried addresses, each with its reply if one arrived.
 type Replies = [(Address, Option<Bytes>)];
@@ -1251,7 +1238,7 @@ type Replies = [(Address, Option<Bytes>)];
 fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
     replies
         .iter()
-        .filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)))
+        .filter_map(|(address, reply)| Some((*address, MembersReport::decode(reply.as_ref()?)?)))
         .filter(|(_, report)| target.includes(report))
         .collect()
 }
@@ -1262,23 +1249,23 @@ fn request_addresses(report: &MembersReport) -> Vec<Address> {
 }
 
 /// Picks the error that best explains why none of `asked` reported a membership.
-fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
+fn explain_missing_report(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
     // A few nodes from another group or cluster don't explain why the rest are silent.
-    let foreign = refusals
+    let is_foreign = |refusal: &OperatorError| !refusal.is_silence();
+    let foreign_count = refusals
         .iter()
-        .filter(|refusal| !refusal.is_silence())
+        .filter(|refusal| is_foreign(refusal))
         .count();
-    let are_most_foreign = 2 * foreign > asked.len();
+    let are_most_foreign = 2 * foreign_count > asked.len();
 
-    refusals.retain(|refusal| refusal.is_silence() != are_most_foreign);
+    refusals.retain(|refusal| is_foreign(refusal) == are_most_foreign);
     refusals
         .into_iter()
         .next()
         .unwrap_or(OperatorError::NoReply { asked })
 }
 
-/// Sort key that orders reports from oldest to newest.
-fn order(report: &MembersReport) -> (u64, Term, bool) {
+fn recency(report: &MembersReport) -> (u64, Term, bool) {
     (
         report.membership.epoch,
         report.term,
@@ -1287,24 +1274,25 @@ fn order(report: &MembersReport) -> (u64, Term, bool) {
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.
-fn is_agreed(all: &[(Address, MembersReport)]) -> bool {
-    let Some(newest) = all
+fn is_agreed(reports: &[(Address, MembersReport)]) -> bool {
+    let Some(newest) = reports
         .iter()
         .map(|(_, report)| report)
-        .max_by_key(|report| order(report))
+        .max_by_key(|report| recency(report))
     else {
         return false;
     };
 
-    let agrees = |id| {
+    let voter_agrees = |id| {
         let address = newest
             .membership
             .get(id)
             .map(|member| member.addresses.requests);
-        all.iter()
-            .any(|(at, report)| Some(*at) == address && order(report) == order(newest))
+        reports
+            .iter()
+            .any(|(sender, report)| Some(*sender) == address && recency(report) == recency(newest))
     };
-    newest.leader.is_some() && newest.membership.is_quorum(agrees)
+    newest.leader.is_some() && newest.membership.is_quorum(voter_agrees)
 }
 
 /// A node in the configuration from which `cluster init` creates a cluster.
@@ -1337,11 +1325,9 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<MembersReport, InitError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
-            if let Some(node) = without
-                .iter()
-                .find(|node| nodes.iter().all(|known| known.node != **node))
-            {
+            let deadline = self.now() + timeout;
+            let is_configured = |id: &NodeId| nodes.iter().any(|configured| configured.node == *id);
+            if let Some(node) = without.iter().find(|id| !is_configured(id)) {
                 return Err(InitError::Mismatch(format!(
                     "the configuration has no node {node}"
                 )));
@@ -1358,17 +1344,20 @@ impl Operator<dyn Transport + '_> {
                 )));
             }
 
-            // One round can't prove that all nodes were empty at the same time: between our
-            // queries, a node could receive the data from a peer that then loses it.
+            // Query until two rounds find the same processes. One round can't prove that all nodes
+            // were empty at the same time: between two queries, a node could receive the data from
+            // a peer that then loses it.
             let mut previous = None;
             let boot_ids = loop {
                 match self.waiting_processes(nodes, without).await {
-                    Ok(found) if previous.as_ref() == Some(&found) => break found,
-                    Ok(_) if self.now() >= end + STEADY => {
+                    Ok(current) if previous.as_ref() == Some(&current) => break current,
+                    Ok(_) if self.now() >= deadline + SETTLE_TIME => {
                         return Err(InitError::Mismatch("the nodes keep restarting".to_owned()));
                     }
-                    Ok(found) => previous = Some(found),
-                    Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => {
+                    Ok(current) => previous = Some(current),
+                    Err(InitError::Silent(_) | InitError::HearsData(_))
+                        if self.now() < deadline =>
+                    {
                         self.pause().await?
                     }
                     Err(error) => return Err(error),
@@ -1380,15 +1369,15 @@ impl Operator<dyn Transport + '_> {
                 .collect();
 
             // Send to a single node first, so that it arbitrates between competing commands.
-            let end = end.max(self.now() + STEADY);
+            let deadline = deadline.max(self.now() + SETTLE_TIME);
             let command = AdminCommand::Init(Founders::new(&boot_ids));
-            let left = end.since(self.now());
+            let remaining = deadline.since(self.now());
             match self
-                .send(responders[0], &command, Precondition::default(), left)
+                .send(responders[0], &command, Precondition::default(), remaining)
                 .await
             {
                 Ok(_) => self
-                    .complete_init(&responders, &boot_ids, end)
+                    .complete_init(&responders, &boot_ids, deadline)
                     .await
                     .map_err(InitError::Incomplete),
                 Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
@@ -1411,8 +1400,8 @@ impl Operator<dyn Transport + '_> {
 
         let mut boot_ids = BTreeMap::new();
         let mut silent = Vec::new();
-        let mut hearing = None;
-        let mut service = None;
+        let mut node_hearing_data = None;
+        let mut first_service = None;
         let mut has_run = false;
         for (configured, (_, reply)) in nodes.iter().zip(replies) {
             let ConfiguredNode {
@@ -1435,17 +1424,17 @@ impl Operator<dyn Transport + '_> {
 
                 boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
                 if status.hears_data {
-                    hearing.get_or_insert(node);
+                    node_hearing_data.get_or_insert(node);
                 }
                 has_run |= status.has_heard_data;
 
-                let (other, name) = service.get_or_insert((node, status.service.clone()));
+                let (other, name) = first_service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
-                    let why = format!(
+                    let message = format!(
                         "{other} runs the service `{name}`, and {node} runs `{}`",
                         status.service
                     );
-                    return Err(InitError::Mismatch(why));
+                    return Err(InitError::Mismatch(message));
                 }
             } else if !without.contains(&node) {
                 silent.push(node);
@@ -1460,7 +1449,7 @@ impl Operator<dyn Transport + '_> {
         if !silent.is_empty() {
             return Err(InitError::Silent(silent));
         }
-        match hearing {
+        match node_hearing_data {
             Some(node) => Err(InitError::HearsData(node)),
             None => Ok(boot_ids),
         }
@@ -1472,7 +1461,7 @@ impl Operator<dyn Transport + '_> {
         &mut self,
         responders: &[Address],
         boot_ids: &BTreeMap<NodeId, u64>,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<MembersReport, OperatorError> {
         // A node that misses this learns the membership from the first responder.
         let command = AdminCommand::Init(Founders::new(boot_ids));
@@ -1488,13 +1477,15 @@ impl Operator<dyn Transport + '_> {
             loop {
                 match self.members_of(address, TIMEOUT).await {
                     Ok(_) => break,
-                    Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
+                    Err(error) if error.is_silence() && self.now() < deadline => {
+                        self.pause().await?
+                    }
                     Err(error) => return Err(error),
                 }
             }
         }
 
-        self.members_by_leader(end.since(self.now()).max(TIMEOUT))
+        self.members_by_leader(deadline.since(self.now()).max(TIMEOUT))
             .await
     }
 }
@@ -1510,10 +1501,12 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Overview, OperatorError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
+            let deadline = self.now() + timeout;
             let members = loop {
                 match self.members(TIMEOUT.min(timeout)).await {
-                    Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
+                    Err(error) if error.is_silence() && self.now() < deadline => {
+                        self.pause().await?
+                    }
                     members => break members?,
                 }
             };
@@ -1537,7 +1530,7 @@ impl Operator<dyn Transport + '_> {
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         loop {
             let reasons = match self.overview(TIMEOUT.min(timeout)).await {
                 Ok(overview) => {
@@ -1551,7 +1544,7 @@ impl Operator<dyn Transport + '_> {
                 Err(error) => return Err(error),
             };
 
-            if self.now() >= end {
+            if self.now() >= deadline {
                 return Err(OperatorError::Unready { timeout, reasons });
             }
             self.pause().await?;
@@ -1570,15 +1563,17 @@ impl Operator<dyn Transport + '_> {
         node: NodeId,
         timeout: Duration,
     ) -> Result<StopVerdict, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         let mut overview = self.overview(timeout).await?;
         loop {
             let verdict = overview.without(node);
-            if verdict.reasons.is_empty() || self.now() >= end {
+            if verdict.reasons.is_empty() || self.now() >= deadline {
                 return Ok(verdict);
             }
             self.pause().await?;
-            overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
+            overview = self
+                .overview(deadline.since(self.now()).max(TIMEOUT))
+                .await?;
         }
     }
 }
@@ -1619,7 +1614,7 @@ impl Operator<dyn Transport + '_> {
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
-        let end = self.now() + timeout;
+        let deadline = self.now() + timeout;
         let is_retryable = |result: &Result<(), OperatorError>| match result {
             Err(error) if error.is_silence() => true,
             Err(OperatorError::Refused(refusal)) => {
@@ -1636,7 +1631,9 @@ impl Operator<dyn Transport + '_> {
             if let Some(node) = node {
                 self.choose_cluster_of(node).await?;
             }
-            let overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
+            let overview = self
+                .overview(deadline.since(self.now()).max(TIMEOUT))
+                .await?;
             let membership = &overview.members().membership;
             results
                 .retain(|node, result| !is_retryable(result) || membership.awaited.contains(node));
@@ -1652,7 +1649,7 @@ impl Operator<dyn Transport + '_> {
                 }
             }
 
-            if !results.values().any(is_retryable) || self.now() >= end {
+            if !results.values().any(is_retryable) || self.now() >= deadline {
                 return Ok(results);
             }
             self.pause().await?;
@@ -1680,25 +1677,25 @@ impl Operator<dyn Transport + '_> {
         progress: &'a mut dyn FnMut(u64, u64),
     ) -> BoxFuture<'a, Result<Copied, BackupError>> {
         Box::pin(async move {
-            let end = self.now() + timeout;
-            let mut search_end = end.min(self.now() + SEARCH_MAX);
+            let deadline = self.now() + timeout;
+            let mut search_deadline = deadline.min(self.now() + SEARCH_MAX);
             loop {
                 if let Some(node) = from {
                     self.choose_cluster_of(node).await?;
                 }
                 let overview = self
-                    .overview(search_end.since(self.now()).max(TIMEOUT))
+                    .overview(search_deadline.since(self.now()).max(TIMEOUT))
                     .await;
-                let chosen = overview
+                let source = overview
                     .map_err(BackupError::from)
                     .and_then(|overview| Source::choose(&overview, from));
 
-                let copied = match chosen {
+                let copied = match source {
                     Ok(source) => {
                         let copied = self
-                            .attempt_backup(source, snapshot_store, end, progress)
+                            .attempt_backup(source, snapshot_store, deadline, progress)
                             .await;
-                        search_end = end.min(self.now() + SEARCH_MAX);
+                        search_deadline = deadline.min(self.now() + SEARCH_MAX);
                         copied
                     }
                     Err(error) => Err(error),
@@ -1706,7 +1703,7 @@ impl Operator<dyn Transport + '_> {
 
                 match copied {
                     Ok(copied) => return Ok(copied),
-                    Err(error) if error.is_transient() && self.now() < search_end => {
+                    Err(error) if error.is_transient() && self.now() < search_deadline => {
                         self.pause().await?
                     }
                     Err(error) => {
@@ -1718,29 +1715,38 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
+    /// Copies a snapshot from `source`, resuming a partial copy if the node still has that
+    /// snapshot.
     async fn attempt_backup(
         &mut self,
         source: Source,
         snapshot_store: &mut dyn SnapshotStore,
-        end: Instant,
+        deadline: Instant,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
         let address = source.address;
-        let kept = self.snapshots(address).await?;
+        let available = self.snapshots(address).await?;
         let info = match snapshot_store.receiving() {
-            Some(partial) if kept.contains(&partial) => partial,
+            Some(partial) if available.contains(&partial) => partial,
             _ => {
-                self.take_snapshot(address, &source.status, source.wanted, end)
+                self.take_snapshot(address, &source.status, source.wanted, deadline)
                     .await?
             }
         };
         snapshot_store.begin(info)?;
 
-        let mut waiting = BTreeMap::new();
+        let mut in_flight = BTreeMap::new();
         let copied = self
-            .copy(address, info, snapshot_store, end, &mut waiting, progress)
+            .copy(
+                address,
+                info,
+                snapshot_store,
+                deadline,
+                &mut in_flight,
+                progress,
+            )
             .await;
-        for ticket in waiting.into_keys() {
+        for ticket in in_flight.into_keys() {
             self.cancel(ticket);
         }
         self.transport
@@ -1768,38 +1774,39 @@ impl Operator<dyn Transport + '_> {
         Ok(report.snapshots)
     }
 
-    /// Returns a snapshot that includes entry `wanted`, asking the node to take one if needed.
+    /// Returns a snapshot that includes entry `min_index`, asking the node to take one if needed.
     ///
-    /// Fails if the node's term or role changes from `chosen` first, as the entry may then be gone.
+    /// Fails if the node's term or role changes from `initial_status` first, as the entry may then
+    /// be gone.
     async fn take_snapshot(
         &mut self,
         address: Address,
-        chosen: &StatusReport,
-        wanted: LogIndex,
-        end: Instant,
+        initial_status: &StatusReport,
+        min_index: LogIndex,
+        deadline: Instant,
     ) -> Result<SnapshotInfo, BackupError> {
-        let mut asked_at: Option<Instant> = None;
+        let mut last_requested_at: Option<Instant> = None;
         loop {
-            let kept = self.snapshots(address).await?;
-            if let Some(newest) = kept.last()
-                && (newest.index >= wanted || mutated!(BackupOfAnySnapshot))
+            let available = self.snapshots(address).await?;
+            if let Some(newest) = available.last()
+                && (newest.index >= min_index || mutated!(BackupOfAnySnapshot))
             {
                 return Ok(*newest);
             }
 
             // Keep asking, because a node that restarts forgets the command.
-            if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
+            if last_requested_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
                 let status = self.status(address, SILENCE_MAX).await?;
-                if status.applied >= wanted || status.halted.is_some() {
-                    self.command_to(address, &AdminCommand::Snapshot(wanted), SILENCE_MAX)
+                if status.applied >= min_index || status.halted.is_some() {
+                    self.command_to(address, &AdminCommand::Snapshot(min_index), SILENCE_MAX)
                         .await?;
-                    asked_at = Some(self.now());
-                } else if status.term != chosen.term || status.role != chosen.role {
+                    last_requested_at = Some(self.now());
+                } else if status.term != initial_status.term || status.role != initial_status.role {
                     return Err(BackupError::NotTaken(address));
                 }
             }
 
-            if self.now() >= end {
+            if self.now() >= deadline {
                 return Err(BackupError::NotTaken(address));
             }
             self.pause().await?;
@@ -1807,35 +1814,41 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Copies the chunks missing from `snapshot_store`. Requests still in flight are left in
-    /// `waiting`, mapped to their chunk numbers.
+    /// `in_flight`, mapped to their chunk numbers.
     async fn copy(
         &mut self,
         address: Address,
         info: SnapshotInfo,
         snapshot_store: &mut dyn SnapshotStore,
-        end: Instant,
-        waiting: &mut BTreeMap<Ticket, u64>,
+        deadline: Instant,
+        in_flight: &mut BTreeMap<Ticket, u64>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
         let no_reply = || OperatorError::NoReply {
             asked: vec![address],
         };
-        let mut next = 0;
-        let mut heard_at = self.now();
+        let mut next_chunk = 0;
+        let mut last_chunk_at = self.now();
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
 
-        while let Some(first) = snapshot_store.missing(0) {
-            progress(first, info.chunks());
-            if self.now() >= end {
-                return Err(BackupError::Incomplete(first * 100 / info.chunks().max(1)));
+        while let Some(first_missing) = snapshot_store.missing(0) {
+            progress(first_missing, info.chunks());
+            if self.now() >= deadline {
+                return Err(BackupError::Incomplete(
+                    first_missing * 100 / info.chunks().max(1),
+                ));
             }
 
             // Ignore the result, since the endpoint retransmits lost requests itself.
             window.take_overtaken(self.now());
             self.transport
                 .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
-            for _ in 0..window.available().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
-                let Some(number) = snapshot_store.missing(next) else {
+
+            let free_slots = window
+                .available()
+                .min(CHUNKS_IN_FLIGHT_MAX - in_flight.len());
+            for _ in 0..free_slots {
+                let Some(number) = snapshot_store.missing(next_chunk) else {
                     break;
                 };
                 let request = AdminCommand::Chunk(Chunk {
@@ -1845,20 +1858,20 @@ impl Operator<dyn Transport + '_> {
                 .encode_with(Precondition::default());
                 let ticket = match self.submit(address, request) {
                     Ok(ticket) => ticket,
-                    Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
+                    Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
                     Err(error) => return Err(OperatorError::from(error).into()),
                 };
-                waiting.insert(ticket, number);
+                in_flight.insert(ticket, number);
                 window.ask(self.now(), number);
-                next = number + 1;
+                next_chunk = number + 1;
             }
-            if waiting.is_empty() {
+            if in_flight.is_empty() {
                 // Everything was fetched, so the store must have rejected a chunk.
                 return Err(BackupError::Damaged(address));
             }
 
             for completion in self.wait(TIMEOUT).await? {
-                let Some(number) = waiting.remove(&completion.ticket) else {
+                let Some(number) = in_flight.remove(&completion.ticket) else {
                     continue;
                 };
                 window.arrived(self.now(), number);
@@ -1872,9 +1885,9 @@ impl Operator<dyn Transport + '_> {
                 let report =
                     ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
                 snapshot_store.receive(&report.chunk)?;
-                heard_at = self.now();
+                last_chunk_at = self.now();
             }
-            if self.now().since(heard_at) >= SILENCE_MAX {
+            if self.now().since(last_chunk_at) >= SILENCE_MAX {
                 return Err(no_reply().into());
             }
         }
@@ -1884,7 +1897,6 @@ impl Operator<dyn Transport + '_> {
     }
 }
 
-/// The node that a backup copies from.
 struct Source {
     node: NodeId,
     address: Address,
@@ -1894,6 +1906,7 @@ struct Source {
 }
 
 impl Source {
+    /// Selects `from`, or else the leader, as the node that a backup copies from.
     fn choose(overview: &Overview, from: Option<NodeId>) -> Result<Self, BackupError> {
         let node = match from {
             Some(node) => node,

@@ -32,13 +32,13 @@ pub struct StopVerdict {
 impl Overview {
     /// Combines a membership with the status reports that arrived.
     pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
-        let belongs = |status: &StatusReport| {
+        let is_same_cluster = |status: &StatusReport| {
             status.group == members.group.0
                 && ClusterId(status.cluster).agrees_with(members.cluster)
         };
         let (statuses, foreign) = statuses
             .into_iter()
-            .partition(|status| belongs(status) || members.is_unreplicated());
+            .partition(|status| is_same_cluster(status) || members.is_unreplicated());
         Self {
             members,
             statuses,
@@ -58,10 +58,8 @@ impl Overview {
             .find(|status| status.node == u32::from(node.0))
     }
 
-    /// Returns the leader's status, if it confirms both its leadership and this membership.
-    ///
-    /// # Errors
-    /// Explains why this overview may be out of date.
+    /// Returns the leader's status if it confirms both its leadership and this membership, or else
+    /// the reason why this overview may be out of date.
     pub fn leader(&self) -> Result<&StatusReport, String> {
         let leader = self.members.leader.ok_or("there is no leader")?;
         let status = self
@@ -76,23 +74,21 @@ impl Overview {
         }
     }
 
-    /// Returns the [leader](Self::leader)'s status, if a quorum of voters reported the same term.
+    /// Returns the [leader](Self::leader)'s status if a quorum of voters reported the same term, or
+    /// else the reason why the leader is unconfirmed.
     ///
-    /// This proves that no newer leader had acknowledged a write before the reports were requested.
-    ///
-    /// # Errors
-    /// Explains why the leader is unconfirmed. A partitioned leader may not know that it was
-    /// replaced.
+    /// A partitioned leader may not know that it was replaced. The quorum proves that no newer
+    /// leader had acknowledged a write before the reports were requested.
     pub fn confirmed_leader(&self) -> Result<&StatusReport, String> {
         let leader = self.leader()?;
-        let confirms = |id: MemberId| {
+        let is_in_leader_term = |id: MemberId| {
             let status = self.status(id.node());
             status.is_some_and(|status| {
                 status.incarnation == id.incarnation().0 && status.term == leader.term
             })
         };
 
-        if leader.role == "unreplicated" || self.members.membership.is_quorum(confirms) {
+        if leader.role == "unreplicated" || self.members.membership.is_quorum(is_in_leader_term) {
             Ok(leader)
         } else {
             Err(format!("no majority confirms that n{} leads", leader.node))
@@ -151,13 +147,13 @@ impl Overview {
             .filter_map(|id| self.alarm(*id))
             .collect();
 
-        let others = || membership.voters().filter(|id| id.node() != node);
+        let other_voters = || membership.voters().filter(|id| id.node() != node);
         // A leaving voter may stop at any time, so it isn't ready and counts in neither majority.
         let counts = |id: MemberId| {
             (id.node() != node || mutated!(StoppingNodeCounted))
                 && self.unready_member(id).is_none()
         };
-        let remaining: Vec<NodeId> = others()
+        let remaining: Vec<NodeId> = other_voters()
             .filter(|id| counts(*id))
             .map(MemberId::node)
             .collect();
@@ -167,7 +163,7 @@ impl Overview {
             .of_node(node)
             .filter(|(_, member)| member.role == MemberRole::Learner { promote: true })
             .and_then(|(id, _)| membership.promoting(id).ok());
-        let future = promoted.as_ref().unwrap_or(membership);
+        let next_membership = promoted.as_ref().unwrap_or(membership);
         let is_known = membership.of_node(node).is_some() || membership.removed.contains_key(&node);
 
         let reasons = match self.leader() {
@@ -178,11 +174,11 @@ impl Overview {
                 vec!["the nodes do not replicate, so no other node has its state".to_owned()]
             }
             Ok(leader) if leader.is_changing => vec![CHANGING.to_owned()],
-            Ok(_) if future.is_quorum(counts) => Vec::new(),
+            Ok(_) if next_membership.is_quorum(counts) => Vec::new(),
             Ok(_) => {
                 let ready = remaining.len();
-                let all = future.voters().count();
-                let change = if future.is_joint() {
+                let all = next_membership.voters().count();
+                let change = if next_membership.is_joint() {
                     " both before and after the membership change"
                 } else {
                     ""
@@ -190,7 +186,7 @@ impl Overview {
                 let mut reasons = vec![format!(
                     "{ready} of {all} voters would be ready, which is not a majority{change}"
                 )];
-                reasons.extend(others().filter_map(|id| self.unready_member(id)));
+                reasons.extend(other_voters().filter_map(|id| self.unready_member(id)));
                 reasons
             }
         };
@@ -236,6 +232,7 @@ impl Overview {
         None
     }
 
+    /// Whether any running member has a different build than the node that sent `status`.
     fn has_other_build(&self, status: &StatusReport) -> bool {
         let members = self
             .members
@@ -248,6 +245,7 @@ impl Overview {
             .any(|other| other.build != status.build)
     }
 
+    /// Returns why the member isn't ready, or `None` if it is.
     fn unready_member(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.alarm(id) {
             return Some(alarm);
@@ -303,7 +301,7 @@ impl Overview {
             .ok()
             .filter(|leader| leader.node != status.node)?;
         let peer = leader.peers.iter().find(|peer| peer.node == status.node);
-        let heard = peer
+        let last_heard_ago = peer
             .and_then(|peer| peer.heard_us_ago)
             .map(Duration::from_micros);
 
@@ -314,7 +312,7 @@ impl Overview {
         } else if self.members.membership.get(id)?.role == (MemberRole::Learner { promote: true }) {
             // Older builds report themselves ready before they can vote.
             Some("it has no vote yet")
-        } else if heard.is_none_or(|ago| ago > LAG_MAX) {
+        } else if last_heard_ago.is_none_or(|ago| ago > LAG_MAX) {
             Some("the leader does not hear from it")
         } else if peer.is_some_and(|peer| !peer.in_step) {
             Some("the leader is still sending it earlier entries")

@@ -15,12 +15,13 @@ const BURST_MAX: Duration = Duration::from_secs(2);
 /// A leaky bucket that lengthens the pauses between polls in proportion to the reply size.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Bucket level at time `at`.
+    /// The bucket level as of the last update.
     used: Duration,
     at: Instant,
 }
 
 impl Pace {
+    /// Drains the bucket for the elapsed time, then adds the cost of a reply of `len` bytes.
     pub(super) fn record_reply(&mut self, now: Instant, len: usize) {
         let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
         let remaining = self.used.saturating_sub(now.since(self.at));
@@ -28,6 +29,7 @@ impl Pace {
         self.at = now;
     }
 
+    /// Returns how long to wait until the bucket has drained to the burst allowance.
     pub(super) fn pause(&self, now: Instant) -> Duration {
         self.used
             .saturating_sub(now.since(self.at) + BURST_MAX)

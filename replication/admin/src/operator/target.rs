@@ -16,7 +16,6 @@ use super::error::OperatorError;
 pub(super) struct Target {
     group: GroupId,
     cluster: ClusterId,
-    /// Another cluster that replied, with the address of one of its nodes.
     ignored: Option<(ClusterId, Address)>,
 }
 
@@ -37,7 +36,7 @@ impl Target {
         self.ignored
     }
 
-    /// [`ClusterId::UNKNOWN`] lets the next reports decide again.
+    /// Targets `cluster`. With [`ClusterId::UNKNOWN`], the next reports decide.
     pub(super) const fn choose(&mut self, cluster: ClusterId) {
         self.cluster = cluster;
     }
@@ -53,28 +52,29 @@ impl Target {
         let mut candidates = reports
             .iter()
             .filter(|(_, report)| has_leader(report) && self.includes(report));
-        let Some((first_at, first)) = candidates.next() else {
+        let Some((first_address, first)) = candidates.next() else {
             return Ok(());
         };
 
-        if let Some((other_at, other)) =
+        if let Some((other_address, other)) =
             candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster))
         {
             return Err(OperatorError::TwoClusters([
-                leader_of(*first_at, first),
-                leader_of(*other_at, other),
+                leader_of(*first_address, first),
+                leader_of(*other_address, other),
             ]));
         }
         if !self.cluster.is_complete() {
             self.cluster = first.cluster;
         }
 
+        // Remember one other cluster of this group, for `Operator::ignored_cluster`.
         let other = reports
             .iter()
             .find(|(_, report)| report.group == self.group && !self.includes(report));
-        self.ignored = self
-            .ignored
-            .or(other.map(|(address, report)| (report.cluster, *address)));
+        if self.ignored.is_none() {
+            self.ignored = other.map(|(address, report)| (report.cluster, *address));
+        }
         Ok(())
     }
 
@@ -82,6 +82,7 @@ impl Target {
         report.group == self.group && report.cluster.agrees_with(self.cluster)
     }
 
+    /// Fails if `report`, received from `address`, is from another group or cluster.
     pub(super) fn check(
         self,
         address: Address,

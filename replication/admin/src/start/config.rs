@@ -40,6 +40,8 @@ pub struct StartConfig {
 }
 
 impl StartConfig {
+    /// Builds the startup state for `identity`.
+    ///
     /// Until the first membership change, addresses come from the configuration, so that editing it
     /// can move the cluster. After that, they come from the log.
     pub(super) fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
@@ -62,11 +64,11 @@ impl StartConfig {
         membership: &Membership,
     ) -> Option<Identity> {
         let (member, _) = membership.of_node(self.node)?;
-        let is_mine = !guard!(
+        let is_other_process = guard!(
             "identity-of-other-process",
             membership.boot_ids.get(&member) != Some(&self.boot_id)
-        ) || mutated!(AnyIdentityTaken);
-        if !is_mine {
+        ) && !mutated!(AnyIdentityTaken);
+        if is_other_process {
             return None;
         }
         Some(self.identity(member, cluster, membership.clone()))

@@ -33,8 +33,8 @@ use super::refusal::Wait;
 use crate::BoxFuture;
 use crate::operator::Transport;
 
-/// The transport for a starting node's `Operator`. It serves the node's sockets while the operator
-/// waits, and interrupts it once the node has an identity or must stop.
+/// The transport for a starting node's `Operator`, which serves the node's sockets while the
+/// operator waits.
 pub(super) struct Listener<'a> {
     config: &'a StartConfig,
     host: &'a mut dyn Host,
@@ -47,9 +47,7 @@ pub(super) struct Listener<'a> {
     has_heard_data: bool,
     /// A node with data replied to the current or previous join attempt.
     hears_data: bool,
-    /// Assigned by `cluster init`.
     initial_identity: Option<Identity>,
-    /// The members' `requests` addresses, as reported by a peer.
     members: Vec<Address>,
     /// Whether to ask the next peer that we hear from for the membership.
     may_ask: bool,
@@ -158,9 +156,11 @@ impl<'a> Listener<'a> {
             });
         }
 
+        // Discard whatever the server queued. Only the admin reply above is sent.
         while self.server.poll_transmit().is_some() {}
     }
 
+    /// Answers a status query or `cluster init`, and refuses any other message.
     fn reply(&mut self, message: AdminMessage) -> Bytes {
         match message {
             AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
@@ -170,11 +170,11 @@ impl<'a> Listener<'a> {
                     member: None,
                 }
                 .encode(),
-                Err(why) => AdminReply::refused(RefusalReason::Conflict, why).encode(),
+                Err(text) => AdminReply::refused(RefusalReason::Conflict, text).encode(),
             },
             _ => {
-                let why = format!("{} waits, because {}", self.config.node, self.reason());
-                AdminReply::refused(RefusalReason::Waiting, why).encode()
+                let text = format!("{} waits, because {}", self.config.node, self.reason());
+                AdminReply::refused(RefusalReason::Waiting, text).encode()
             }
         }
     }
@@ -186,7 +186,7 @@ impl<'a> Listener<'a> {
             boot_id,
             ..
         } = *self.config;
-        let own = self.config.versions.own();
+        let service = self.config.versions.own();
         let boot_id = match self.unusable_data {
             Some(_) => None,
             None => Some(boot_id),
@@ -200,10 +200,10 @@ impl<'a> Listener<'a> {
             boot_id,
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,
-            service: own.name().to_owned(),
-            build_version: own.version(),
-            build_fingerprint: own.fingerprint(),
-            build_format: own.format().number().into(),
+            service: service.name().to_owned(),
+            build_version: service.version(),
+            build_fingerprint: service.fingerprint(),
+            build_format: service.format().number().into(),
             ..self.config.status.clone()
         }
     }
@@ -265,11 +265,11 @@ impl<'a> Listener<'a> {
             return;
         }
         if let Message::Members(members) = message {
-            let own = self.host.addresses().peers;
-            if members
+            let local_address = self.host.addresses().peers;
+            let lists_this_node = members
                 .of_node(self.config.node)
-                .is_some_and(|(_, member)| member.addresses.peers == own)
-            {
+                .is_some_and(|(_, member)| member.addresses.peers == local_address);
+            if lists_this_node {
                 self.members = members
                     .members
                     .values()
@@ -339,10 +339,13 @@ impl Transport for Listener<'_> {
         self.host.lend_endpoint(call);
     }
 
+    /// Waits for completions and then serves the node's sockets. Fails with `Interrupted` once
+    /// `cluster init` has assigned an identity or the node must stop.
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
-            let is_over = |this: &Self| this.initial_identity.is_some() || this.host.is_stopping();
-            let completions = if is_over(self) {
+            let is_interrupted =
+                |this: &Self| this.initial_identity.is_some() || this.host.is_stopping();
+            let completions = if is_interrupted(self) {
                 Vec::new()
             } else {
                 self.host.completions(timeout).await?
@@ -355,7 +358,7 @@ impl Transport for Listener<'_> {
                 }
             }
 
-            if is_over(self) {
+            if is_interrupted(self) {
                 Err(io::ErrorKind::Interrupted.into())
             } else {
                 Ok(completions)

@@ -52,8 +52,7 @@ use refusal::Wait;
 /// Timeout for each lookup in a join attempt: first the members, then the active version.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between join attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What earlier runs left in the data directory. Empty in memory mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -67,12 +66,10 @@ pub struct Found {
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
-/// Returns the startup state, if the node can start without contacting peers or changing files.
+/// Returns the startup state if the node can start without contacting peers or changing files, and
+/// fails if it must not start.
 ///
 /// On `None`, the caller must use [`Start::run`].
-///
-/// # Errors
-/// Fails if the node must not start.
 pub fn resume(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal> {
     if !config.is_replicated {
         return Ok(Some(config.startup(config.first_identity(), false)));
@@ -116,10 +113,7 @@ impl<'a> Start<'a> {
     }
 
     /// Determines and stores the node's identity, waiting as long as necessary for the group or an
-    /// operator.
-    ///
-    /// # Errors
-    /// Fails if the node must not run.
+    /// operator. Fails if the node must not run.
     pub fn run(mut self, found: Found) -> BoxFuture<'a, Decision> {
         Box::pin(async move {
             if let Some(startup) = resume(self.config, &found)? {
@@ -136,8 +130,8 @@ impl<'a> Start<'a> {
                     self.replace_stale_store(copy, old, proof).await
                 }
                 (Data::Damaged { owner, what }, mark) => {
-                    let last = owner.max(mark.map(|(old, _)| old));
-                    self.replace_damaged(last, what).await
+                    let last_incarnation = owner.max(mark.map(|(old, _)| old));
+                    self.replace_damaged(last_incarnation, what).await
                 }
                 (_, Some((old, _))) => {
                     guard!("start-from-marked-data");
@@ -155,21 +149,21 @@ impl<'a> Start<'a> {
 
     /// Asks the group to replace incarnation `old`, whose store is stale, with a new member.
     ///
-    /// Failing that, the node runs on the stale copy without voting. Its data may be the newest
-    /// left, and a cluster can only be recovered from a running node.
+    /// Failing that, the node runs on the stale store without voting, because that data may be the
+    /// newest left and a cluster can only be recovered from a running node.
     async fn replace_stale_store(
         &mut self,
-        copy: Identity,
+        stored_identity: Identity,
         old: Incarnation,
-        proof: StaleStore,
+        evidence: StaleStore,
     ) -> Decision {
-        let is_superseded = matches!(proof, StaleStore::Superseded { .. });
-        let what = if is_superseded {
+        let is_superseded = matches!(evidence, StaleStore::Superseded { .. });
+        let problem = if is_superseded {
             "its data belongs to an earlier incarnation"
         } else {
             "its store is stale"
         };
-        self.listener().set_unusable_data(what.to_owned());
+        self.listener().set_unusable_data(problem.to_owned());
 
         let wait = loop {
             match self.attempt(Some(old)).await {
@@ -184,7 +178,7 @@ impl<'a> Start<'a> {
                 }
                 Err(Setback::Wait(wait)) => break wait,
             }
-            _ = self.operator().sleep(PAUSE).await;
+            _ = self.operator().sleep(JOIN_RETRY_DELAY).await;
         };
 
         tracing::warn!(
@@ -192,15 +186,15 @@ impl<'a> Start<'a> {
                     "the node runs with its stale store and without a vote: {wait}"
         );
         Ok(Startup {
-            stale_store: Some(proof),
-            ..self.config.startup(copy, true)
+            stale_store: Some(evidence),
+            ..self.config.startup(stored_identity, true)
         })
     }
 
     /// Waits until the group adds an incarnation above `last`, then replaces the damaged data.
     ///
-    /// Only a leader elected without this node can add it, so damage is equivalent to a crash
-    /// however many nodes it affects. The files stay in place until then.
+    /// Only a leader elected without this node can add it, so damaged data is no worse than a
+    /// crash, however many nodes it affects. The files stay in place until then.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
         self.listener()
             .set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
@@ -240,8 +234,8 @@ impl<'a> Start<'a> {
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
-            // Whatever interrupts the pause also aborts the next attempt.
-            _ = self.operator().sleep(PAUSE).await;
+            // An interruption can be ignored here, because it also aborts the next attempt.
+            _ = self.operator().sleep(JOIN_RETRY_DELAY).await;
         }
     }
 
@@ -291,8 +285,9 @@ impl<'a> Start<'a> {
         Ok(identity)
     }
 
-    /// Returns the address of this node's announced successor, if that is on another machine. We
-    /// must check, because the leader lets any process claim such a member.
+    /// Returns the address at which the group expects a later incarnation than `last`, if that is
+    /// another machine. The node must check this itself, because the leader lets any process claim
+    /// a member that has no boot id yet.
     fn successor_elsewhere(
         &mut self,
         last: Option<Incarnation>,
@@ -301,12 +296,12 @@ impl<'a> Start<'a> {
         let (id, member) = membership.of_node(self.config.node)?;
         let is_successor =
             id.incarnation() > last? && membership.boot_ids.get(&id) == Some(&UNCLAIMED);
-        let has_name =
+        let has_same_name =
             self.config.name.is_some() && membership.names.get(&id) == self.config.name.as_ref();
-        let is_here =
-            has_name || member.addresses.peers == self.listener().host().addresses().peers;
+        let is_this_machine =
+            has_same_name || member.addresses.peers == self.listener().host().addresses().peers;
 
-        if is_successor && !is_here && !self.config.join {
+        if is_successor && !is_this_machine && !self.config.join {
             Some(member.addresses.peers)
         } else {
             None
@@ -324,18 +319,21 @@ impl<'a> Start<'a> {
         let listed = membership.of_node(node);
         self.is_learner |=
             listed.is_some_and(|(_, member)| member.role == MemberRole::Learner { promote: false });
+
         let listed = listed.map(|(id, _)| id.incarnation());
         let removed = membership.removed.get(&node).copied();
+        let newest_incarnation = last.max(listed).max(removed).unwrap_or(NEVER);
+        // Holding the listed incarnation's data proves that the node moved to this machine.
+        let holds_listed_data = listed.is_some() && listed <= last;
 
         Applicant {
             node,
             addresses: self.listener().host().addresses(),
             name: self.config.name.clone(),
             boot_id,
-            after: last.max(listed).max(removed).unwrap_or(NEVER),
+            after: newest_incarnation,
             learner: self.is_learner,
-            // Holding the listed incarnation's data proves that the node moved to this machine.
-            join: join || (listed.is_some() && listed <= last),
+            join: join || holds_listed_data,
         }
     }
 

@@ -375,6 +375,12 @@ impl Endpoint {
         self.core.check()
     }
 
+    /// Returns whether an operation or membership query has hit a retransmission timeout since the
+    /// last call, which suggests that the nodes' addresses or the network have changed.
+    pub fn take_timed_out(&mut self) -> bool {
+        self.core.take_timed_out()
+    }
+
     /// The underlying R2P2 client.
     pub fn core(&self) -> &Client {
         &self.core

@@ -26,7 +26,6 @@ use crate::metrics::telemetry::ClientTracer;
 
 const RECEIVE_BUDGET: usize = 256;
 
-/// How often a closing client checks for the group's confirmation.
 const CLOSE_STEP: Duration = Duration::from_millis(5);
 
 const SOCKET: SocketId = SocketId(0);
@@ -42,10 +41,10 @@ pub struct Connection {
     network_changes: NetworkChanges,
     /// `None` if authentication is off or doesn't use a client key.
     key: Option<ClientKey>,
-    /// When the endpoint's next timer fires.
+    /// When the next timer of the endpoint or the key fires.
     timeout: Instant,
-    /// The only outstanding request hasn't been sent yet, so no reply can be waiting and we can
-    /// skip reading the socket.
+    /// Whether the only outstanding request is still unsent, so that no reply can be waiting and
+    /// the socket needn't be read.
     expects_nothing: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -132,7 +131,8 @@ impl Connection {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
-    /// Returns whether the operation was still outstanding. It produces a completion either way.
+    /// Cancels an operation, and returns whether it was still outstanding. It produces a completion
+    /// either way.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)
     }
@@ -147,10 +147,7 @@ impl Connection {
         std::mem::take(&mut self.completed)
     }
 
-    /// Converts an outcome into the result that applications see.
-    ///
-    /// # Errors
-    /// Fails if the operation ended without a reply.
+    /// Converts an outcome into the reply or error that applications see.
     #[inline]
     pub fn result(&self, outcome: Outcome) -> Result<Bytes, CallError> {
         match outcome {
@@ -162,9 +159,6 @@ impl Connection {
 
     /// Like [`result`](Self::result), for an operation cancelled for `reason`, which would
     /// otherwise look like a timeout.
-    ///
-    /// # Errors
-    /// Fails if the operation ended without a reply.
     #[cold]
     pub fn result_of_cancelled(&self, outcome: Outcome, reason: &str) -> Result<Bytes, CallError> {
         let is_cancelled = matches!(
@@ -188,13 +182,13 @@ impl Connection {
     ///
     /// The waker or a signal handler ends the wait early.
     pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        let end = self.clock.now() + timeout;
+        let deadline = self.clock.now() + timeout;
         loop {
-            let more = self.turn()?;
-            if !self.completed.is_empty() || self.clock.now() >= end {
+            let may_have_more = self.turn()?;
+            if !self.completed.is_empty() || self.clock.now() >= deadline {
                 return Ok(std::mem::take(&mut self.completed));
             }
-            if !more && self.sleep_until(end)? == Wake::Woken {
+            if !may_have_more && self.sleep_until(deadline)? == Wake::Woken {
                 return self.poll();
             }
         }
@@ -202,12 +196,13 @@ impl Connection {
 
     /// Waits up to `timeout` for an event, or until the waker is called.
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
-        let end = self.clock.now() + timeout;
+        let deadline = self.clock.now() + timeout;
         let mut is_woken = false;
         loop {
             if let Some(event) = self.core.poll_event() {
-                // Send the acknowledgement. A slow application may take longer over its backlog
-                // than the session lasts, so also read the replies to session updates.
+                // Flush to acknowledge the event. If a timer is due, also read the socket: a slow
+                // application may take longer to work through its events than the session lasts, so
+                // the replies to session updates can't wait until the queue is empty.
                 if self.clock.now() >= self.timeout {
                     while self.turn()? {}
                 } else {
@@ -216,14 +211,14 @@ impl Connection {
                 return Ok(Some(event));
             }
 
-            let more = self.turn()?;
+            let may_have_more = self.turn()?;
             if self.core.has_event() {
                 continue;
             }
-            if is_woken || self.clock.now() >= end {
+            if is_woken || self.clock.now() >= deadline {
                 return Ok(None);
             }
-            is_woken = !more && self.sleep_until(end)? == Wake::Woken;
+            is_woken = !may_have_more && self.sleep_until(deadline)? == Wake::Woken;
         }
     }
 
@@ -257,10 +252,10 @@ impl Connection {
 
     /// Closes the session and waits up to `timeout` for confirmation.
     pub(super) fn close(&mut self, timeout: Duration) -> io::Result<()> {
-        let end = self.clock.now() + timeout;
+        let deadline = self.clock.now() + timeout;
         self.begin_close();
-        while self.core.core().is_updating() && self.clock.now() < end {
-            self.next_event(end.since(self.clock.now()).min(CLOSE_STEP))?;
+        while self.core.core().is_updating() && self.clock.now() < deadline {
+            self.next_event(deadline.since(self.clock.now()).min(CLOSE_STEP))?;
         }
         Ok(())
     }
@@ -303,17 +298,15 @@ impl Connection {
         self.datapath.inner().waker()
     }
 
-    /// Returns the descriptor that an external event loop should poll for readability.
-    ///
-    /// # Errors
-    /// Fails if the datapath has no descriptor. The built-in ones always do.
+    /// Returns the descriptor that an external event loop should poll for readability. Fails if the
+    /// datapath has none, but the built-in ones always do.
     pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
-        const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \
+        const MESSAGE: &str = "the datapath has no descriptor for an event loop; set datapath = \
                            \"auto\" for this client";
         self.datapath
             .inner()
             .descriptor(SOCKET)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
+            .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, MESSAGE))
     }
 
     /// Returns how soon an external event loop must call `poll`, even if nothing arrives.
@@ -335,7 +328,7 @@ impl Connection {
             RECEIVE_BUDGET
         };
         let count = self.datapath.receive(SOCKET, budget, &mut self.received)?;
-        let more = count >= RECEIVE_BUDGET;
+        let may_have_more = count >= RECEIVE_BUDGET;
 
         let now = self.received.read_at().unwrap_or_else(|| self.clock.now());
         for received in self.received.iter() {
@@ -349,7 +342,7 @@ impl Connection {
         self.received.clear();
 
         // Drain the socket before handling timeouts, so that a queued reply doesn't count as late.
-        if budget > 0 && !more && now >= self.timeout {
+        if budget > 0 && !may_have_more && now >= self.timeout {
             self.core.handle_timeout(now);
         }
 
@@ -363,20 +356,19 @@ impl Connection {
         }
 
         self.drain(now)?;
-        Ok(more)
+        Ok(may_have_more)
     }
 
     /// Checks for key expiry or replacement, and switches keys when it's time.
     fn follow_key(&mut self, now: Instant) {
         if let Some(key) = &mut self.key
-            && let Some(new) = key.follow(now, &mut self.core)
+            && let Some(new_protector) = key.follow(now, &mut self.core)
             && let Some(protector) = self.datapath.protector_mut()
         {
-            *protector = new;
+            *protector = new_protector;
         }
     }
 
-    /// Handles all pending endpoint outputs.
     fn drain(&mut self, now: Instant) -> io::Result<()> {
         self.expects_nothing = false;
         self.follow_key(now);
@@ -402,8 +394,11 @@ impl Connection {
                     }
                     self.completed.push(completion);
                 }
-                EndpointOutput::Timeout(at, _) => {
-                    self.timeout = self.key.as_ref().map_or(at, |key| at.min(key.due()));
+                EndpointOutput::Timeout(deadline, _) => {
+                    self.timeout = self
+                        .key
+                        .as_ref()
+                        .map_or(deadline, |key| deadline.min(key.due()));
                     return self.datapath.transmit(&mut self.transmit);
                 }
             }

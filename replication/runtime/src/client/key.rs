@@ -10,7 +10,6 @@ use r2p2_seal::PacketProtector;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 
-/// Minimum time between checks of the key file and the expiry.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// A client's authentication key. The file is checked only while the client is in use, since there
@@ -19,9 +18,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct ClientKey {
     watch: KeyWatch,
     keys: Keys,
-    /// Keys from a replaced file that aren't in use yet.
     next: Option<Keys>,
-    /// Progress of the switch to `next`.
+    /// Progress of the switch to the replacement keys.
     change: KeyChange,
     has_expired: bool,
     keeps_session: bool,
@@ -54,6 +52,7 @@ impl ClientKey {
         Ok(Some((key, protector)))
     }
 
+    /// Updates the frontend's address, if the client uses one.
     pub(super) const fn set_frontend(&mut self, frontend: Address) {
         if self.frontend.is_some() {
             self.frontend = Some(frontend);
@@ -80,6 +79,7 @@ impl ClientKey {
         protector
     }
 
+    /// Reloads the key file if it has changed, and checks whether the current key has expired.
     fn check(&mut self) {
         if let Some((keys, _)) = self.watch.reload_if_changed(|keys| keys.client(None)) {
             self.next = Some(keys);
@@ -94,20 +94,22 @@ impl ClientKey {
         }
     }
 
-    /// Switches to `next`, unless the session or operations in flight still need the old key.
+    /// Switches to the replacement keys and returns their protector, unless the session or
+    /// operations in flight still need the old key.
     fn try_switch(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
-        let owns_session = self.next.as_ref()?.client_key_id() == self.keys.client_key_id();
-        if !owns_session
-            && !self.has_expired
-            && !self.change.is_drained(now, core, self.keeps_session)
-        {
+        // A session belongs to a client key id, so it survives the switch if that stays the same.
+        let is_same_client_key = self.next.as_ref()?.client_key_id() == self.keys.client_key_id();
+        let can_switch = is_same_client_key
+            || self.has_expired
+            || self.change.is_drained(now, core, self.keeps_session);
+        if !can_switch {
             return None;
         }
 
         self.keys = self.next.take()?;
         self.change = KeyChange::default();
         self.has_expired = false;
-        core.end_key_change(owns_session);
+        core.end_key_change(is_same_client_key);
 
         // If the key has expired since it was read, the next check will notice.
         self.keys

@@ -37,19 +37,13 @@ pub use hovercraft_core::client::{CallError, CallErrorKind, Executed, LastError}
 pub use pipelined::{Completion, PipelinedClient};
 pub use r2p2::client::{ActsFor, Class, ClientCounters, Event, KeyRefusal, Ticket};
 
-/// Encodes a request of `S` with an idempotency key.
-///
-/// # Errors
-/// Fails if the key is invalid.
+/// Encodes a request of `S` with an idempotency key. Fails if the key is invalid.
 pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {
     check_key(key)?;
     Ok(with_key(&encode(request), key))
 }
 
-/// Decodes the reply to an executed request.
-///
-/// # Errors
-/// Fails if the bytes aren't a valid reply of `S`.
+/// Decodes the reply to an executed request. Fails if it isn't a valid reply of `S`.
 pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
     S::decode_reply(reply).map_err(|error| {
         let reason = format!(

@@ -15,7 +15,6 @@ use r2p2::{Address, Instant};
 use hovercraft_config::ClientOptions;
 use hovercraft_config::names::{Names, host};
 
-/// Minimum time between refreshes.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -25,8 +24,6 @@ pub(super) struct NetworkChanges {
     fixed: Vec<Address>,
     attachment: Option<Attachment>,
     lookup: Option<JoinHandle<Resolved>>,
-    /// The client's timeout count at the last refresh.
-    timeouts: u64,
     next: Instant,
 }
 
@@ -52,23 +49,16 @@ impl NetworkChanges {
             fixed,
             attachment,
             lookup: None,
-            timeouts: 0,
             next: Instant::ZERO,
         })
     }
 
-    /// Passes newly resolved addresses to `core`, and returns the frontend's if there is one.
+    /// Refreshes the multicast interface and host names if requests are failing, and passes the
+    /// addresses from a finished lookup to `core`. Returns the frontend's address if that lookup
+    /// found one.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
-        let has_timed_out = core.counters().timeouts != self.timeouts;
-        if now >= self.next && (has_timed_out || !core.core().unreached().is_empty()) {
-            self.next = now + INTERVAL;
-            self.timeouts = core.counters().timeouts;
-            if let Some(attachment) = &mut self.attachment {
-                attachment.renew();
-            }
-            if has_timed_out && self.lookup.is_none() {
-                self.start_lookup(core);
-            }
+        if now >= self.next {
+            self.refresh_if_failing(now, core);
         }
 
         let finished = self.lookup.take_if(|thread| thread.is_finished())?;
@@ -80,13 +70,31 @@ impl NetworkChanges {
         resolved.frontend
     }
 
+    /// Renews the multicast attachment if a request has timed out or multicast misses a node. A
+    /// timeout also starts a lookup.
+    fn refresh_if_failing(&mut self, now: Instant, core: &mut Endpoint) {
+        let has_timed_out = core.take_timed_out();
+        if !has_timed_out && core.core().unreached().is_empty() {
+            return;
+        }
+
+        self.next = now + INTERVAL;
+        if let Some(attachment) = &mut self.attachment {
+            attachment.renew();
+        }
+        if has_timed_out && self.lookup.is_none() {
+            self.start_lookup(core);
+        }
+    }
+
+    /// Starts resolving all known host names on a new thread.
     #[cold]
     fn start_lookup(&mut self, core: &Endpoint) {
         if self.names.is_empty() && core.member_names().is_empty() {
             return;
         }
 
-        let members = self.names.others(core.member_names());
+        let member_names = self.names.others(core.member_names());
         let names = self.names.clone();
         let mut seeds = self.fixed.clone();
         let resolve = move || {
@@ -94,7 +102,7 @@ impl NetworkChanges {
             seeds.extend(found.nodes.values().flatten().map(|node| node.requests));
             seeds.extend(names.discover().unwrap_or_default());
             seeds.extend(
-                members
+                member_names
                     .iter()
                     .flat_map(|name| host::look_up_all(name).unwrap_or_default()),
             );

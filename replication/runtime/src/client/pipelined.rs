@@ -66,7 +66,6 @@ pub struct Completion<R = Bytes> {
 #[derive(Debug)]
 pub struct PipelinedClient<S = Bytes> {
     connection: Connection,
-    /// Cancelled operations whose completions haven't been returned yet.
     cancelled: BTreeSet<Ticket>,
     interface: PhantomData<fn() -> S>,
 }
@@ -123,7 +122,7 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Waits for `ticket`, which must be the only operation in flight.
     pub(super) fn finish(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
-        let outcome_in = |completed: Vec<r2p2::client::Completion>| {
+        let find_outcome = |completed: Vec<r2p2::client::Completion>| {
             completed
                 .into_iter()
                 .find(|completion| completion.ticket == ticket)
@@ -134,13 +133,13 @@ impl<S: Interface> PipelinedClient<S> {
             // The endpoint times out operations itself, so this timeout is arbitrary.
             match self.connection.wait(Duration::from_secs(60)) {
                 Ok(completed) => {
-                    let Some(outcome) = outcome_in(completed) else {
+                    let Some(outcome) = find_outcome(completed) else {
                         continue;
                     };
                     return self.connection.result(outcome).and_then(decode_reply::<S>);
                 }
                 Err(error) => {
-                    let Some(outcome) = outcome_in(self.connection.give_up([ticket])) else {
+                    let Some(outcome) = find_outcome(self.connection.give_up([ticket])) else {
                         continue;
                     };
                     let reason = format!("the client's socket has failed: {error}");
@@ -153,6 +152,7 @@ impl<S: Interface> PipelinedClient<S> {
         }
     }
 
+    /// Converts raw completions into the application's, with decoded replies.
     fn decode(&mut self, completed: Vec<r2p2::client::Completion>) -> Vec<Completion<S::Reply>> {
         let decode = |completion: r2p2::client::Completion| {
             let ticket = completion.ticket;

@@ -16,12 +16,12 @@ pub use counters::{
     TableCounters, WatchCounters,
 };
 
-/// Prefixes each name in `values` with its component, as `part.name`.
+/// Prefixes each name in `values` with its component, as `component.name`.
 pub fn of_part(
-    part: &'static str,
+    component: &'static str,
     values: impl Iterator<Item = (&'static str, u64)>,
 ) -> impl Iterator<Item = (String, u64)> {
-    values.map(move |(name, value)| (format!("{part}.{name}"), value))
+    values.map(move |(name, value)| (format!("{component}.{name}"), value))
 }
 
 /// Metrics can't be served. Defined here so that [`StartError`](crate::node::StartError) can wrap

@@ -12,14 +12,12 @@ use super::error::StartError;
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskStorage, DiskWal, Tables};
 
-/// What a node starts with.
 pub(super) struct Data {
     pub(super) stored: Stored,
     pub(super) snapshot_store: Box<dyn SnapshotStore>,
     pub(super) durable: Option<Durable>,
 }
 
-/// The WAL reader and tables of a durable node.
 pub(super) struct Durable {
     pub(super) wal: DiskWal,
     pub(super) tables: Tables,
@@ -47,9 +45,9 @@ pub(super) fn load(
     load_newest(&mut snapshot_store, tables.store(), &mut stored)?;
     free_at_start(&mut wal, &mut snapshot_store, tables.store(), &mut stored)?;
 
-    // Fail early: the core would stop too, but only after the service has loaded its state and the
-    // WAL has grown. The exception is a received snapshot that replaces the log, because the first
-    // batch then frees the WAL.
+    // Fail now if the disk is full. The core would stop too, but only after the service has loaded
+    // its state and the WAL has grown. The exception is a received snapshot that replaces the log,
+    // because the first batch then frees the WAL.
     let frees_wal = stored
         .snapshot
         .as_ref()

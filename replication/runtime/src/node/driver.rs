@@ -67,12 +67,8 @@ enum Phase {
 }
 
 impl Driver {
-    /// Loads the node's data and starts all threads except the network thread.
-    ///
-    /// `store` is a durable node's open WAL and its contents.
-    ///
-    /// # Errors
-    /// Fails if the node can't start.
+    /// Loads the node's data and starts all threads except the network thread. `store` is a durable
+    /// node's open WAL and its contents.
     pub fn new(
         parts: Parts,
         startup: Startup,
@@ -97,7 +93,7 @@ impl Driver {
             stamp.write();
         }
 
-        let tables = data
+        let table_activity = data
             .durable
             .as_ref()
             .map(|durable| Arc::clone(durable.tables.activity()));
@@ -116,7 +112,7 @@ impl Driver {
             member,
             boot_id,
             wal,
-            tables,
+            table_activity,
             process_counters,
         )?;
         Ok(Self {
@@ -142,6 +138,8 @@ impl Driver {
         result.and(self.process.finish()).and(self.group.finish())
     }
 
+    /// Runs turns until shutdown is complete. Each turn receives datagrams, lets the group handle
+    /// them, and then waits for more.
     fn turns(&mut self) -> Result<(), RunError> {
         while !self.may_stop()? {
             let process = &mut self.process;
@@ -149,16 +147,16 @@ impl Driver {
 
             // Poll for peer exits before reading the sockets, but deliver them after the packets,
             // so that everything a peer sent is handled before its exit.
-            let ended = process.ended_peers();
-            let unread = process.receive(!ended.is_empty(), !group.is_leader())?;
-            let began = process.received_at();
+            let exited_peers = process.ended_peers();
+            let unread = process.receive(!exited_peers.is_empty(), !group.is_leader())?;
+            let received_at = process.received_at();
             group.deliver(
-                began,
+                received_at,
                 process.client_datagrams(),
                 process.peer_datagrams(),
-                ended,
+                exited_peers,
             );
-            let now = group.advance(began, process)?;
+            let now = group.advance(received_at, process)?;
 
             let may_sleep = !unread.from_clients && !unread.from_peers && group.may_sleep();
             let deadline = match self.phase {
@@ -168,9 +166,9 @@ impl Driver {
                     Some(group.deadline().min(until))
                 }
             };
-            let waited = process.wait(deadline, group.can_bodies_wait(now));
+            let wait_result = process.wait(deadline, group.can_bodies_wait(now));
             group.resume();
-            waited?;
+            wait_result?;
         }
         Ok(())
     }
@@ -188,13 +186,14 @@ impl Driver {
         loop {
             self.phase = match self.phase {
                 Phase::Running => Phase::Confirming(now + CONFIRMATION_TIMEOUT),
-                Phase::Confirming(until) => {
-                    if !self.group.store_last_hash(now, &mut self.process)? && now < until {
+                Phase::Confirming(deadline) => {
+                    let is_done = self.group.store_last_hash(now, &mut self.process)?;
+                    if !is_done && now < deadline {
                         return Ok(false);
                     }
                     Phase::Resigning(self.group.resign(now, &mut self.process))
                 }
-                Phase::Resigning(until) => return Ok(!self.group.is_leader() || now >= until),
+                Phase::Resigning(deadline) => return Ok(!self.group.is_leader() || now >= deadline),
             };
         }
     }

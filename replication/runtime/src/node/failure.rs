@@ -28,7 +28,7 @@ impl Failure {
         }
     }
 
-    /// `thread` names the thread in the message for a panic.
+    /// Returns the recorded error, or one that names `thread` if it panicked.
     #[inline]
     pub(super) fn check(&self, thread: &str) -> Result<(), StorageError> {
         if !self.has_failed.load(Ordering::Acquire) {

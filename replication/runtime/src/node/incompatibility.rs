@@ -32,12 +32,12 @@ pub enum DataIncompatibility {
 impl DataIncompatibility {
     /// Checks that `versions` can execute all the `stored` versions, which are listed oldest first.
     pub fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
-        let Some((latest, earlier)) = stored.split_last() else {
+        let Some((latest, earlier_versions)) = stored.split_last() else {
             return Ok(());
         };
 
         versions.check(latest).map_err(Self::Latest)?;
-        for earlier in earlier {
+        for earlier in earlier_versions {
             if let Err(incompatibility) = versions.check(earlier) {
                 return Err(Self::Earlier {
                     latest: latest.version(),

@@ -115,9 +115,6 @@ impl LocalReplica {
     }
 
     /// Like [`read`](Self::read), but blocks the thread.
-    ///
-    /// # Errors
-    /// As for [`read`](Self::read).
     pub fn blocking_read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
         block_on(self.read(request, after))
     }
@@ -175,6 +172,7 @@ impl LocalReplica {
         poll_fn(|context| pending.poll(context)).await
     }
 
+    /// Registers a call and wakes the network thread to handle it.
     fn submit(&self, query: Query) -> Result<Pending<'_>, LocalReadError> {
         let mut state = self.lock();
         if state.network.is_none() {
@@ -211,7 +209,6 @@ impl LocalReplica {
         }
     }
 
-    /// Hands finished local reads to their callers.
     #[inline]
     pub(super) fn deliver_replies(&self, applier: &mut Applier) {
         if applier.has_local_replies() {
@@ -219,6 +216,8 @@ impl LocalReplica {
         }
     }
 
+    /// Completes the calls for all of the applier's local replies, and queues their ids so that the
+    /// core frees their slots.
     #[inline(never)]
     fn deliver_all(&self, applier: &mut Applier) {
         let mut state = self.lock();
@@ -244,6 +243,7 @@ impl LocalReplica {
         wake_all(wakers);
     }
 
+    /// Flags the inbox as non-empty, releases the lock, and only then wakes the network thread.
     fn wake_network(&self, state: MutexGuard<'_, State>) {
         self.0.has_events.store(true, Ordering::Release);
         let network = state.network.clone();
@@ -314,6 +314,7 @@ impl Drop for Pending<'_> {
                 ..
             })
         );
+        // A read that is no longer in the inbox has reached the core, which must cancel it.
         if is_unanswered_read && state.inbox.submitted.remove(&self.id).is_none() {
             // No need to wake the network thread, since the core sees this before the next read.
             state.inbox.cancelled.insert(self.id);
@@ -371,7 +372,7 @@ impl Attachment {
         inbox.wants_status
     }
 
-    /// No-op if the read has already ended.
+    /// Fails the read with `error`, unless it has already completed.
     pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
         let waker = self
             .replica
@@ -384,6 +385,7 @@ impl Attachment {
         }
     }
 
+    /// Completes every call that is waiting for a status report.
     pub(super) fn answer_status(&self, status: &StatusReport) {
         let mut state = self.replica.lock();
         let waiting = state.calls.values_mut().filter(|call| {

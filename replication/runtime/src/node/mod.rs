@@ -9,7 +9,7 @@
 //! the group in each.
 //!
 //! # Threads
-//! With one thread, requests execute on the network thread, which returns to I/O after 50 µs, or
+//! With one thread, the network thread also executes requests, and returns to I/O after 50 µs, or
 //! 500 µs for bundled writes. Within a bundle it checks the time only when a coarse clock ticks.
 //! Under overload, execution and I/O get equal time.
 //!

@@ -52,7 +52,6 @@ struct State {
     has_ended: bool,
     /// Keyed by [`Waiter`] id.
     wakers: BTreeMap<u64, Waker>,
-    /// The last [`Waiter`] id issued.
     waiters: u64,
 }
 
@@ -123,6 +122,8 @@ impl Publisher {
         }
     }
 
+    /// Publishes `role` and wakes the waiters. If a reader holds the lock, the next turn tries
+    /// again.
     #[cold]
     fn publish_role(&mut self, role: Role) {
         self.shared
@@ -137,13 +138,15 @@ impl Publisher {
         wake_all(state);
     }
 
+    /// Publishes the readiness deadline on the watch's clock, and wakes the tasks that await it.
     fn publish_readiness(&mut self, ready_until: Option<Instant>) {
         self.ready_until = ready_until;
         let offset = self.clock_offset.as_nanos() as u64;
+        // 0 is reserved for "not ready".
         let nanos = ready_until.map_or(0, |at| at.as_nanos().saturating_add(offset).max(1));
 
-        // `RoleWatch::ready` accesses these two in the opposite order, so at least one side sees
-        // the other.
+        // `RoleWatch::ready` accesses these two atomics in the opposite order, so at least one side
+        // sees the other's write.
         self.shared.ready_until.store(nanos, Ordering::SeqCst);
         if ready_until.is_some() && self.shared.is_ready_awaited.swap(false, Ordering::SeqCst) {
             // Block rather than defer, because an idle node may have no next turn.
@@ -169,7 +172,6 @@ impl Drop for Publisher {
 pub struct RoleWatch(Arc<Shared>);
 
 impl Default for RoleWatch {
-    /// Starts out as an unready follower.
     fn default() -> Self {
         let state = State {
             role: Role::Follower,
@@ -223,8 +225,8 @@ impl RoleWatch {
 
     /// Returns whether the last published readiness still holds.
     pub fn is_ready(&self) -> bool {
-        let at = self.0.ready_until.load(Ordering::SeqCst);
-        at > 0 && self.0.clock.now() <= Instant::from_nanos(at)
+        let ready_until = self.0.ready_until.load(Ordering::SeqCst);
+        ready_until > 0 && self.0.clock.now() <= Instant::from_nanos(ready_until)
     }
 
     /// Returns why the node isn't ready, or `None` if it is.
@@ -317,7 +319,7 @@ impl Drop for Waiter {
 #[derive(Debug)]
 pub struct RoleChanges {
     waiter: Waiter,
-    /// The `State::number` of the last role returned.
+    /// The role change count when a role was last returned.
     seen: u64,
 }
 

@@ -22,10 +22,9 @@ use crate::storage::{Safety, create_directory, data_in, sync_directory};
 /// Hidden, so that it doesn't count as node data.
 const MARK: &str = ".old-copy";
 
-/// Written instead of the evidence if the data is damaged rather than stale.
+// Keywords in the marker's first line. See `parse_mark`.
 const DAMAGED: &str = "damaged";
 
-/// Written instead of the batch number for [`StaleStore::Superseded`].
 const SUPERSEDED: &str = "superseded";
 
 /// Keeps a running node's marker file in sync with what its core knows.
@@ -43,6 +42,7 @@ impl StaleStoreMark {
         }
     }
 
+    /// Writes or removes the marker if the core's verdict on the store has changed.
     pub(crate) fn follow(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = &self.directory else {
@@ -53,11 +53,11 @@ impl StaleStoreMark {
         }
 
         self.written = stale_store;
-        let changed = match stale_store {
+        let result = match stale_store {
             Some(stale_store) => set(directory, node.me(), stale_store),
             None => remove(directory),
         };
-        if let Err(error) = changed {
+        if let Err(error) = result {
             tracing::warn!(
                             node = %node.me().node(), %error,
                             "cannot write to {}", directory.join(MARK).display()
@@ -66,6 +66,7 @@ impl StaleStoreMark {
     }
 }
 
+/// Marks the store in `directory` as stale, with a line for [`read`] and one for operators.
 fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
         StaleStore::RolledBack { stored, .. } => {
@@ -73,12 +74,12 @@ fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
         }
         StaleStore::Superseded { .. } => (SUPERSEDED.to_owned(), "has a successor".to_owned()),
     };
-    let by = proof.witness();
+    let witness = proof.witness();
     let text = format!(
-        "{} {} {evidence}\nThe store in this directory is stale: node {by} knows that {me:?} \
+        "{} {} {evidence}\nThe store in this directory is stale: node {witness} knows that {me:?} \
          {finding}. The node joins its group as a new member, and keeps this data aside.",
         me.incarnation().0,
-        by.0,
+        witness.0,
     );
     write(directory, &text)
 }
@@ -93,11 +94,11 @@ pub fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(),
 
 fn write(directory: &Path, text: &str) -> io::Result<()> {
     // Write and rename, because startup treats an incomplete marker as damage.
-    let new = directory.join(format!("{MARK}.new"));
-    let mut file = File::create(&new)?;
+    let temporary = directory.join(format!("{MARK}.new"));
+    let mut file = File::create(&temporary)?;
     writeln!(file, "{text}")?;
     file.sync_all()?;
-    fs::rename(new, directory.join(MARK))?;
+    fs::rename(temporary, directory.join(MARK))?;
     File::open(directory)?.sync_all()
 }
 
@@ -110,29 +111,31 @@ pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)
         bytes => bytes.map_err(io_error)?,
     };
 
-    let text = String::from_utf8_lossy(&bytes);
-    let parse = || {
-        let mut numbers = text.lines().next()?.split(' ');
-        let incarnation = Incarnation(numbers.next()?.parse().ok()?);
-        let proof = match numbers.next()? {
-            DAMAGED => None,
-            by => {
-                let by = NodeId(by.parse().ok()?);
-                Some(match numbers.next()? {
-                    SUPERSEDED => StaleStore::Superseded { by },
-                    stored => StaleStore::RolledBack {
-                        by,
-                        stored: stored.parse().ok()?,
-                    },
-                })
-            }
-        };
-        Some((incarnation, proof))
-    };
-
     let damaged =
         || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
-    parse().map(Some).ok_or_else(damaged)
+    parse_mark(&String::from_utf8_lossy(&bytes))
+        .map(Some)
+        .ok_or_else(damaged)
+}
+
+/// Parses the first line of a marker: `INCARNATION damaged`, `INCARNATION WITNESS superseded` or
+/// `INCARNATION WITNESS BATCH`.
+fn parse_mark(text: &str) -> Option<(Incarnation, Option<StaleStore>)> {
+    let mut fields = text.lines().next()?.split(' ');
+    let incarnation = Incarnation(fields.next()?.parse().ok()?);
+    let by = match fields.next()? {
+        DAMAGED => return Some((incarnation, None)),
+        witness => NodeId(witness.parse().ok()?),
+    };
+
+    let proof = match fields.next()? {
+        SUPERSEDED => StaleStore::Superseded { by },
+        stored => StaleStore::RolledBack {
+            by,
+            stored: stored.parse().ok()?,
+        },
+    };
+    Some((incarnation, Some(proof)))
 }
 
 /// Removes the marker from `directory`.
@@ -152,7 +155,7 @@ pub fn set_aside(
     // Move the manifest first, so that the remains of an interrupted move don't count as a store.
     names.sort_by_key(|name| name != hovercraft_storage::directory::MANIFEST);
 
-    let aside = |attempt: u32| {
+    let path_for_attempt = |attempt: u32| {
         directory.join(format!(
             "{ASIDE}{}{}",
             of.0,
@@ -161,7 +164,7 @@ pub fn set_aside(
     };
     // An earlier attempt may have been interrupted.
     let aside = (0..)
-        .map(aside)
+        .map(path_for_attempt)
         .find(|path| !path.exists())
         .expect("there is always another name");
 
@@ -174,7 +177,6 @@ pub fn set_aside(
     Ok(aside)
 }
 
-/// Name prefix of the directories that hold set-aside data.
 const ASIDE: &str = hovercraft_storage::directory::STALE_STORE;
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ impl Stamp {
         if config.durability() == Durability::Memory {
             return Ok(None);
         }
+        // Fail early if this build has no storage engines.
         crate::storage::engines()?;
 
         // Include the build id, because a build with the same schemas may lack a migration or
@@ -49,12 +50,12 @@ impl Stamp {
 
     /// Returns whether this build has already been found compatible.
     pub fn is_present(&self) -> bool {
-        let has_len =
+        let has_same_len =
             fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
-        has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
+        has_same_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
     }
 
-    /// If this fails, the next start just repeats the check.
+    /// Writes the stamp unless it is present. If that fails, the next start just repeats the check.
     pub(crate) fn write(&self) {
         let write = || {
             let mut file = File::options()
@@ -76,8 +77,8 @@ impl Stamp {
         self.report(fs::remove_file(&self.path));
     }
 
-    fn report(&self, changed: io::Result<()>) {
-        if let Err(error) = changed
+    fn report(&self, result: io::Result<()>) {
+        if let Err(error) = result
             && error.kind() != ErrorKind::NotFound
         {
             tracing::warn!(%error, "cannot write to {}", self.path.display());

@@ -39,9 +39,9 @@ struct WorkingSpace {
 }
 
 impl Default for Activity {
-    /// Uses a small cache, enough for a command-line tool.
     fn default() -> Self {
-        Self::new(8 << 20)
+        const TOOL_CACHE_BYTES: u64 = 8 << 20;
+        Self::new(TOOL_CACHE_BYTES)
     }
 }
 
@@ -63,12 +63,12 @@ impl Activity {
 
     /// Calls `read`, and counts it as a disk read.
     pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let began = self.clock.now();
+        let started_at = self.clock.now();
         let result = read();
         let now = self.clock.now();
 
         self.reads.fetch_add(1, Ordering::Relaxed);
-        if now.since(began) >= SLOW_READ {
+        if now.since(started_at) >= SLOW_READ {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
             self.cold_until
                 .store((now + COLD_FOR).as_nanos(), Ordering::Relaxed);
@@ -81,10 +81,10 @@ impl Activity {
         self.was_cold_within(Duration::ZERO)
     }
 
-    /// Returns whether [`is_cold`](Self::is_cold) held at any point in the last `time`.
-    pub fn was_cold_within(&self, time: Duration) -> bool {
+    /// Returns whether [`is_cold`](Self::is_cold) held at any point in the last `period`.
+    pub fn was_cold_within(&self, period: Duration) -> bool {
         self.clock.now().as_nanos()
-            < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
+            < self.cold_until.load(Ordering::Relaxed) + period.as_nanos() as u64
     }
 
     /// Returns the engine's cache limit in bytes.
@@ -119,11 +119,10 @@ impl Activity {
         working.peak = working.peak.max(working.current);
     }
 
-    /// Adds the working space to the available space in `measured`, which must be newer than the
-    /// previous call.
+    /// Returns `measured` with the working space counted as available, up to the size of the floor.
     ///
-    /// This uses the peak since that call, because a merge may have ended just after the
-    /// measurement.
+    /// The measurement must have been taken since the previous call. This uses the peak since then,
+    /// because a merge may have ended just after the measurement.
     pub fn with_working_space(&self, measured: DiskSpace) -> DiskSpace {
         let mut working = self
             .working_space

@@ -137,7 +137,9 @@ impl FileSystem for OsFileSystem {
 fn path_error(error: io::Error) -> StorageError {
     error
         .downcast::<Untrusted>()
-        .map_or_else(io_error, |why| StorageError::Untrusted(why.to_string()))
+        .map_or_else(io_error, |untrusted| {
+            StorageError::Untrusted(untrusted.to_string())
+        })
 }
 
 #[derive(Debug)]
@@ -150,12 +152,12 @@ impl File for OsFile {
         Ok(self.file.metadata()?.len())
     }
 
-    fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(to, at)
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buffer, offset)
     }
 
-    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, at)
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -20,10 +20,8 @@ pub struct DiskTooSmall {
     size: u64,
 }
 
-/// Checks that a node may create its data in `directory`, which need not exist yet.
-///
-/// # Errors
-/// Fails if the disk is too small. A disk that reports no size passes.
+/// Checks that the disk of `directory`, which need not exist yet, is large enough for a node. A
+/// disk that reports no size passes.
 pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
     match measure(directory) {
         Some(DiskSpace { size, .. }) if size < DiskSpace::SIZE_MIN => Err(DiskTooSmall {
@@ -59,10 +57,9 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
     let mut text = String::new();
     for directory in [directory, &directory.join(SNAPSHOTS)] {
         for name in files().list(directory).unwrap_or_default() {
-            if name.starts_with(STALE_STORE)
-                || name == DAMAGED
-                || (has_lost_state && name.ends_with(SUFFIX))
-            {
+            let is_set_aside = name.starts_with(STALE_STORE) || name == DAMAGED;
+            let is_obsolete_table = has_lost_state && name.ends_with(SUFFIX);
+            if is_set_aside || is_obsolete_table {
                 let path = directory.join(name);
                 text += &format!(
                     " {} was set aside, and may be deleted if the other members are intact.",
@@ -74,6 +71,7 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
     text
 }
 
+/// Measures the disk of `directory`, or of its closest existing ancestor.
 fn measure(directory: &Path) -> Option<DiskSpace> {
     let existing = directory.ancestors().find(|path| path.exists());
     files().space(existing.unwrap_or(Path::new(".")))

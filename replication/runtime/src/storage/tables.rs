@@ -19,7 +19,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// `owner` is the boot id of the WAL that the tables belong to.
+    /// Opens the tables that belong to the WAL with boot id `owner`.
     pub(crate) fn open(
         directory: &Path,
         owner: u64,

@@ -668,6 +668,11 @@ impl Client {
         self.sender.heard()
     }
 
+    /// Returns whether any request has hit a retransmission timeout since the last call.
+    pub fn take_timed_out(&mut self) -> bool {
+        self.sender.take_timed_out()
+    }
+
     /// Returns the nodes that missed a multicast probe, and so get a unicast copy of each request.
     pub fn unreached(&self) -> &[Address] {
         self.sender.paths().unreached()

@@ -25,6 +25,12 @@ pub fn stage_name(stage: &str) -> String {
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 const MERGED_MAX: u8 = 8;
+// Indexes of an operation's timestamps.
+const RECEIVED: usize = 0;
+const ORDERED: usize = 1;
+const COMMITTED: usize = 2;
+const EXECUTED: usize = 3;
+const ANSWERED: usize = 4;
 
 r2p2::counters! {
     /// Counters of the operations that a node has answered.
@@ -46,16 +52,19 @@ struct Sample {
 }
 
 impl Sample {
-    /// Traces need exact times, and a slow operation must not be averaged with its predecessors.
+    /// Whether an operation that finished executing at `now` can join this sample.
+    ///
+    /// Traced operations can't, because they need exact times. Nor can a slow one, which would be
+    /// averaged with its predecessors.
     #[inline]
     fn can_merge(&self, next: &StageTimes, now: Instant) -> bool {
-        let own = &self.stage_times;
-        own.committed == next.committed
-            && own.ordered == next.ordered
-            && own.received == next.received
-            && own.is_replier == next.is_replier
-            && !(own.is_traced || next.is_traced)
-            && own.operations.saturating_add(next.operations) <= MERGED_MAX
+        let current = &self.stage_times;
+        current.committed == next.committed
+            && current.ordered == next.ordered
+            && current.received == next.received
+            && current.is_replier == next.is_replier
+            && !(current.is_traced || next.is_traced)
+            && current.operations.saturating_add(next.operations) <= MERGED_MAX
             && now < self.first_executed + SLICE
     }
 
@@ -73,7 +82,6 @@ pub(crate) struct Recorder {
     node: NodeId,
     clock: Clock,
     slow_ns: u64,
-    /// Executed operations whose replies haven't been sent.
     unanswered: Vec<Sample>,
     stages: [Histogram; 4],
     total: Histogram,
@@ -115,7 +123,8 @@ impl Recorder {
         }
     }
 
-    /// Records that the replies to all executed operations were sent at `now`.
+    /// Records that the replies to all executed operations were sent at `now`, by updating the
+    /// histograms, emitting traces and logging slow operations.
     pub(crate) fn answered(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;
@@ -128,10 +137,11 @@ impl Recorder {
             ];
 
             if stage_times.is_traced {
+                // Only the replier goes through the last stage.
                 let times = if stage_times.is_replier {
                     &times[..]
                 } else {
-                    &times[..4]
+                    &times[..=EXECUTED]
                 };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
                 trace.node(self.node, stage_times, &STAGES, times);
@@ -146,9 +156,10 @@ impl Recorder {
             for (stage, histogram) in self.stages.iter_mut().enumerate() {
                 histogram.record_many(nanos(stage, stage + 1), stage_times.operations);
             }
-            self.total.record_many(nanos(0, 4), stage_times.operations);
+            let total_ns = nanos(RECEIVED, ANSWERED);
+            self.total.record_many(total_ns, stage_times.operations);
 
-            if nanos(0, 4) < self.slow_ns {
+            if total_ns < self.slow_ns {
                 continue;
             }
 
@@ -158,11 +169,11 @@ impl Recorder {
                 tracing::warn!(
                     node = %self.node,
                     index = stage_times.index,
-                    total_us = nanos(0, 4) / 1000,
-                    order_us = nanos(0, 1) / 1000,
-                    commit_us = nanos(1, 2) / 1000,
-                    execute_us = nanos(2, 3) / 1000,
-                    reply_us = nanos(3, 4) / 1000,
+                    total_us = total_ns / 1000,
+                    order_us = nanos(RECEIVED, ORDERED) / 1000,
+                    commit_us = nanos(ORDERED, COMMITTED) / 1000,
+                    execute_us = nanos(COMMITTED, EXECUTED) / 1000,
+                    reply_us = nanos(EXECUTED, ANSWERED) / 1000,
                     slow_so_far = self.counters.slow,
                     "slow operation; `hovercraft doctor` looks for the cause"
                 );

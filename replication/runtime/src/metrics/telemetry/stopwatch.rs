@@ -11,7 +11,7 @@ use r2p2::Instant;
 
 use super::trace::is_sampled;
 
-/// Limits the remembered appends. Beyond it, new ones share the time of the last.
+/// Maximum number of appends tracked. Beyond it, new ones are merged into the last.
 const ENDS_MAX: usize = 4096;
 
 /// When an operation was received, ordered and committed. Shared by all operations in a bundle.
@@ -42,7 +42,6 @@ impl StageTimes {
     }
 }
 
-/// Produces [`StageTimes`] on the network thread.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
     /// Appends whose entries haven't been executed yet.
@@ -64,16 +63,20 @@ impl Stopwatch {
         }
     }
 
-    /// Records that the log ends at `last`. Call it each time the core has handled its inputs.
+    /// Records that the log ends at `last`, so that entries can later be traced back to the time of
+    /// their append. Call it each time the core has handled its inputs.
     pub(crate) fn record_log_end(&mut self, now: Instant, last: LogIndex) {
-        // A new leader may have truncated the log.
-        let mut cut = None;
-        while self.ends.back().is_some_and(|end| end.last > last) || self.ends.len() >= ENDS_MAX {
-            cut = self.ends.pop_back();
+        // Drop the appends that a new leader has truncated, and make space if the queue is full.
+        // The new append inherits the time of the oldest one dropped.
+        let mut dropped = None;
+        while self.ends.back().is_some_and(|append| append.last > last)
+            || self.ends.len() >= ENDS_MAX
+        {
+            dropped = self.ends.pop_back();
         }
 
-        if self.ends.back().is_none_or(|end| end.last < last) {
-            let at = cut.map_or(now, |cut| cut.at);
+        if self.ends.back().is_none_or(|append| append.last < last) {
+            let at = dropped.map_or(now, |append| append.at);
             self.ends.push_back(Append { last, at });
         }
     }
@@ -144,7 +147,7 @@ impl Stopwatch {
         while self.ends.front()?.last < index {
             self.ends.pop_front();
         }
-        self.ends.front().map(|end| end.at)
+        self.ends.front().map(|append| append.at)
     }
 }
 

@@ -25,7 +25,8 @@ pub const TRACE_TARGET: &str = "hovercraft::trace";
 /// Id of the client's span, the parent of the nodes' spans.
 const CLIENT_SPAN: u64 = 1;
 
-/// `one_in == 0` disables tracing.
+/// Whether the operation at `index` is traced, which holds for about one in `one_in`, or for none
+/// if that is 0.
 #[inline]
 pub(super) fn is_sampled(index: LogIndex, one_in: u64) -> bool {
     one_in != 0 && scrambled(index) <= u64::MAX / one_in
@@ -64,23 +65,32 @@ impl Trace {
         stages: &[&str],
         times: &[Instant],
     ) {
-        let id = u64::from(node.0) << 8;
+        // The low byte numbers the stages' spans.
+        let node_span_id = u64::from(node.0) << 8;
         let role = if stage_times.is_leader {
             "leader"
         } else {
             "follower"
         };
         let span = self
-            .span(role, id, CLIENT_SPAN, times[0], times[times.len() - 1])
+            .span(
+                role,
+                node_span_id,
+                CLIENT_SPAN,
+                times[0],
+                times[times.len() - 1],
+            )
             .entered();
         span.record("node", node.0)
             .record("replier", stage_times.is_replier);
 
         let mut durations = Vec::new();
-        for ((stage, ends), child) in stages.iter().zip(times.windows(2)).zip(id + 1..) {
-            self.span(stage, child, id, ends[0], ends[1])
+        let stage_bounds = stages.iter().zip(times.windows(2));
+        for ((stage, bounds), span_id) in stage_bounds.zip(node_span_id + 1..) {
+            let (start, end) = (bounds[0], bounds[1]);
+            self.span(stage, span_id, node_span_id, start, end)
                 .record("node", node.0);
-            durations.push(format!("{stage} {:?}", ends[1].since(ends[0])));
+            durations.push(format!("{stage} {:?}", end.since(start)));
         }
         tracing::debug!(target: TRACE_TARGET, "{}", durations.join(", "));
     }
@@ -117,14 +127,9 @@ impl ClientTracer {
         if one_in == 0 {
             return None;
         }
-        let direct_reads = if direct_reads {
-            Some(BTreeSet::new())
-        } else {
-            None
-        };
         Some(Self {
             one_in,
-            direct_reads,
+            direct_reads: direct_reads.then(BTreeSet::new),
         })
     }
 
@@ -136,6 +141,7 @@ impl ClientTracer {
         }
     }
 
+    /// Emits the client's span for a completed operation, if it is sampled.
     pub(crate) fn completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
         let is_direct = self
             .direct_reads

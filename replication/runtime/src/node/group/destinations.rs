@@ -17,10 +17,11 @@ pub(super) struct Destinations {
 impl Destinations {
     /// With unicast, the list is empty until [`Destinations::set_members`] is called.
     pub(super) fn new(config: &ClusterConfig) -> Self {
-        let mut addresses = Vec::new();
-        if config.fan_out == FanOut::Auto {
-            addresses = vec![config.peer_group];
-        }
+        let addresses = if config.fan_out == FanOut::Auto {
+            vec![config.peer_group]
+        } else {
+            Vec::new()
+        };
         Self {
             fan_out: config.fan_out,
             addresses,
@@ -32,6 +33,7 @@ impl Destinations {
         &self.addresses
     }
 
+    /// Updates the aggregator's address, including its entry at the end of a unicast list.
     pub(super) fn set_aggregator(&mut self, aggregator: Option<Address>) {
         if self.fan_out == FanOut::Unicast
             && let Some(last) = self.addresses.last_mut()

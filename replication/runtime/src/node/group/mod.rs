@@ -45,7 +45,6 @@ use crate::metrics::telemetry::{Recorder, Stopwatch};
 /// because an unreplicated node may have none.
 const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
 
-/// This node's replica of one group.
 pub(super) struct Group {
     /// Declared first so that pending local reads fail before the service's memory is freed.
     local: Attachment,
@@ -58,14 +57,10 @@ pub(super) struct Group {
     destinations: Destinations,
     status_requests: StatusRequests,
     stopwatch: Stopwatch,
-    /// The service's name.
     service: String,
-    /// Records that this build is compatible with a durable node's data.
     stamp: Option<Stamp>,
     durability: Durability,
-    /// How long a stopping leader waits for a successor.
     resignation: Duration,
-    /// When the core's next timer fires.
     timeout: Instant,
     time_of_day_due: Instant,
 }
@@ -149,23 +144,17 @@ impl Group {
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
 
         let resignation = node_config.timing.election_min();
-        let records: &mut dyn Wal = match &mut durable {
+        let wal: &mut dyn Wal = match &mut durable {
             Some(durable) => &mut durable.wal,
             None => &mut MemoryWal::default(),
         };
-        let mut node = Node::restart(
-            clock.now(),
-            node_config,
-            service.classifier(),
-            stored,
-            records,
-        )?;
+        let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, wal)?;
         for entry in &config.nodes {
             node.handle_address(entry.node(), &[entry.addresses()]);
         }
         node.set_host_name(config.names.host_of(id));
 
-        let store = durable
+        let table_store = durable
             .as_ref()
             .map(|durable| Arc::clone(durable.tables.store()));
         let snapshot_store = SnapshotThread::spawn(snapshot_store, durable, endpoint.waker(), id)
@@ -180,14 +169,14 @@ impl Group {
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
         let mut applier = Applier::new(service, applier_config);
         let waker = endpoint.waker();
-        let reads_disk = store
+        let reads_disk = table_store
             .as_ref()
             .is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
-        if let Some(store) = store {
+        if let Some(store) = table_store {
             applier = applier.with_store(store);
-            let logged = node.consensus().log().settings();
-            let settings = if logged.service_version() > 0 {
-                logged
+            let logged_settings = node.consensus().log().settings();
+            let settings = if logged_settings.service_version() > 0 {
+                logged_settings
             } else {
                 applier.settings()
             };
@@ -243,7 +232,8 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
-    /// Feeds the core execution progress, then datagrams, then the peers that have `ended`.
+    /// Passes the core the applier's progress, the received datagrams and the exits of peers, in
+    /// that order.
     ///
     /// Client datagrams go before peer datagrams, so that a body that has arrived isn't treated as
     /// missing.
@@ -252,7 +242,7 @@ impl Group {
         now: Instant,
         from_clients: &ReceiveBatch,
         from_peers: &ReceiveBatch,
-        ended: Vec<PeerProcess>,
+        exited_peers: Vec<PeerProcess>,
     ) {
         if now >= self.timeout.min(self.time_of_day_due) {
             self.node.set_time_of_day(now, uptime(), time_of_day());
@@ -280,7 +270,7 @@ impl Group {
         }
 
         self.stale_store.follow(&self.node);
-        for PeerProcess { member, boot_id } in ended {
+        for PeerProcess { member, boot_id } in exited_peers {
             self.node.handle_peer_exit(now, member, boot_id);
         }
     }
@@ -294,12 +284,12 @@ impl Group {
         mut now: Instant,
         process: &mut Process,
     ) -> Result<Instant, RunError> {
-        // Before the timers, so that a finished read doesn't time out.
+        // Handle these before the timers, so that a finished read doesn't time out.
         if self.local.has_events() {
             self.forward_local_events(now);
         }
 
-        // An unreplicated node may have no timeouts.
+        // An unreplicated node may have no timers, so the network check is tested separately.
         let is_slow_path =
             process.has_events() || now >= self.timeout || process.is_network_check_due(now);
         if is_slow_path {
@@ -308,10 +298,10 @@ impl Group {
         self.report_persisted(now, process);
         self.flush_outputs(now, process)?;
 
-        if self
+        let has_executed = self
             .execution
-            .advance(process.answers(), self.node.load())?
-        {
+            .advance(process.answers(), self.node.load())?;
+        if has_executed {
             process.transmit(self.node.load())?;
             now = process.now();
             self.execution.answered(now);
@@ -320,7 +310,8 @@ impl Group {
             }
         }
 
-        if is_slow_path || self.status_requests.deadline() < Instant::FAR_FUTURE {
+        let has_status_requests = self.status_requests.deadline() < Instant::FAR_FUTURE;
+        if is_slow_path || has_status_requests {
             self.answer_status_requests(now, process)?;
         }
         if is_slow_path || !self.node.is_steady() {
@@ -330,7 +321,6 @@ impl Group {
         Ok(now)
     }
 
-    /// Forwards local reads to the core, and queues a local status request.
     #[inline(never)]
     fn forward_local_events(&mut self, now: Instant) {
         let wants_status = self.local.forward_events(now, &mut self.node);
@@ -388,15 +378,14 @@ impl Group {
         self.flush_outputs(now, process)
     }
 
-    /// Warns about silent addresses, probes network paths and updates readiness.
     #[inline(never)]
     fn housekeeping(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
-        let fetched = self
+        let bodies_fetched = self
             .node
             .consensus()
             .leader()
             .map(|_| self.node.counters().bodies_fetched);
-        process.report_silent_addresses(now, fetched, self.is_leader());
+        process.report_silent_addresses(now, bodies_fetched, self.is_leader());
         if self.node.probe_paths(now) {
             self.flush_outputs(now, process)?;
         }
@@ -412,7 +401,7 @@ impl Group {
         Ok(())
     }
 
-    /// If this returns `true`, the network thread must call [`Group::resume`] after blocking.
+    /// Whether the network thread may block. If so, it must call [`Group::resume`] afterwards.
     pub(super) fn may_sleep(&self) -> bool {
         !self.execution.has_work() && self.execution.may_sleep(&|| self.node.awaits_applied())
     }
@@ -421,7 +410,6 @@ impl Group {
         self.execution.resume();
     }
 
-    /// When this group must run again at the latest.
     pub(super) fn deadline(&self) -> Instant {
         self.timeout.min(self.status_requests.deadline())
     }
@@ -431,8 +419,8 @@ impl Group {
         self.node.can_bodies_wait(now)
     }
 
-    /// Gets the latest state hash confirmed by a quorum and stores it, to verify the replay after a
-    /// restart. Returns `true` once it's stored or can't be confirmed.
+    /// Tries to store the latest state hash, which a quorum must first confirm. Returns `true` once
+    /// the hash is stored or can't be confirmed.
     pub(super) fn store_last_hash(
         &mut self,
         now: Instant,
@@ -445,14 +433,14 @@ impl Group {
 
     /// Starts handing over leadership, and returns the deadline for a successor.
     pub(super) fn resign(&mut self, now: Instant, process: &mut Process) -> Instant {
-        let until = if self.node.resign(now) {
+        let deadline = if self.node.resign(now) {
             now + self.resignation
         } else {
             now
         };
         // Socket errors don't matter, since we're stopping anyway.
         _ = self.flush_outputs(now, process);
-        until
+        deadline
     }
 
     /// Stops the snapshot and apply threads, discarding queued work.
@@ -504,8 +492,8 @@ impl Group {
                     }
                     return Err(reason.into());
                 }
-                Output::Timeout(at, _) => {
-                    self.timeout = at;
+                Output::Timeout(deadline, _) => {
+                    self.timeout = deadline;
                     self.stopwatch
                         .record_log_end(now, self.node.consensus().log().last());
                     return process.transmit(self.node.load());
@@ -514,13 +502,14 @@ impl Group {
         }
     }
 
+    /// Passes changes of the packet size limit and of addresses to the core.
     fn follow_network(&mut self, now: Instant, process: &mut Process) {
-        let misses_a_member = self.node.has_unreachable_member(now);
+        let has_unreachable_member = self.node.has_unreachable_member(now);
         let changes = process.take_network_changes(
             now,
             self.node.me(),
             self.node.membership(),
-            misses_a_member,
+            has_unreachable_member,
         );
         for change in changes {
             match change {
@@ -540,7 +529,7 @@ impl Group {
         }
     }
 
-    /// Returns whether the applier had any progress to report.
+    /// Passes the applier's progress to the core. Returns `false` if there was none.
     fn report_progress(&mut self, now: Instant) -> bool {
         let Some(progress) = self.execution.take_progress() else {
             return false;
@@ -553,11 +542,13 @@ impl Group {
             digest,
             halt,
         } = progress;
+        let replied_at = at.min(now);
+
         self.node.handle_halted(halt);
         self.node.handle_apply_report(apply_report);
-        self.node.handle_applied_at(now, at.min(now), applied);
+        self.node.handle_applied_at(now, replied_at, applied);
         if let Some(reads) = reads {
-            self.node.handle_executed_reads(now, at.min(now), reads);
+            self.node.handle_executed_reads(now, replied_at, reads);
         }
         if let Some(digest) = digest {
             self.node.handle_digest(now, digest);
@@ -573,6 +564,7 @@ impl Group {
         }
     }
 
+    /// Combines the core's status with the applier's latest report and the runtime's counters.
     fn status(&mut self, now: Instant, process: &mut Process) -> StatusReport {
         let mut status = self.node.status(now);
         let report = self.status_requests.report();

@@ -34,7 +34,6 @@ use crate::node::data::Durable;
 use crate::node::failure::Failure;
 use crate::storage::Tables;
 
-/// Bytes written between progress reports to the node core.
 const REPORT_EVERY: u64 = 4 << 20;
 
 /// The network thread's interface to the snapshot, WAL reader and checkpoint threads.
@@ -42,10 +41,8 @@ pub(super) struct SnapshotThread {
     handle: SnapshotStoreHandle,
     events: Receiver<SnapshotStoreEvent>,
     node: NodeId,
-    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
     reader: Option<WalReader>,
-    /// The checkpoint thread.
     saver: Option<JoinHandle<()>>,
 }
 
@@ -69,7 +66,6 @@ enum Job {
     Work(SnapshotStoreWork),
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
-    /// Opens a snapshot and passes it to the callback.
     Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
     End,
 }
@@ -109,16 +105,17 @@ impl Shared {
 }
 
 impl SnapshotThread {
+    /// Starts the snapshot thread and, for a durable node, the WAL reader and checkpoint threads.
     pub(super) fn spawn(
         snapshot_store: Box<dyn SnapshotStore>,
         durable: Option<Durable>,
         waker: Waker,
         node: NodeId,
     ) -> io::Result<Self> {
-        let (jobs, to_do) = unbounded();
+        let (jobs, job_receiver) = unbounded();
         let (to_network, events) = unbounded();
         let (wal, tables) = durable.map(|durable| (durable.wal, durable.tables)).unzip();
-        let (checkpoints, to_save) = unbounded();
+        let (checkpoints, checkpoint_receiver) = unbounded();
         let handle = SnapshotStoreHandle {
             jobs,
             checkpoints,
@@ -132,9 +129,9 @@ impl SnapshotThread {
             format!("{node}-snapshots"),
             snapshot_store,
             MemoryWal::default(),
-            to_do,
+            job_receiver,
         )?;
-        let mut spawned = Self {
+        let mut threads = Self {
             handle,
             events,
             node,
@@ -144,22 +141,24 @@ impl SnapshotThread {
         };
 
         if let Some(wal) = wal {
-            let (jobs, to_do) = unbounded();
+            let (jobs, job_receiver) = unbounded();
             let name = format!("{node}-reader");
-            let no_snapshot_store = Box::new(MemorySnapshotStore::new());
-            let thread = spawned.handle.spawn(name, no_snapshot_store, wal, to_do)?;
-            spawned.reader = Some(WalReader { thread, jobs });
+            let unused_store = Box::new(MemorySnapshotStore::new());
+            let thread = threads
+                .handle
+                .spawn(name, unused_store, wal, job_receiver)?;
+            threads.reader = Some(WalReader { thread, jobs });
 
             let name = format!("{node}-checkpoint");
-            let no_snapshot_store = Box::new(MemorySnapshotStore::new());
-            spawned.saver = Some(spawned.handle.spawn(
+            let unused_store = Box::new(MemorySnapshotStore::new());
+            threads.saver = Some(threads.handle.spawn(
                 name,
-                no_snapshot_store,
+                unused_store,
                 MemoryWal::default(),
-                to_save,
+                checkpoint_receiver,
             )?);
         }
-        Ok(spawned)
+        Ok(threads)
     }
 
     pub(super) fn handle(&self) -> SnapshotStoreHandle {
@@ -195,10 +194,10 @@ impl SnapshotThread {
             .reader
             .take()
             .map(|WalReader { thread, jobs: _ }| thread);
-        let joined = [self.thread.take(), reader, self.saver.take()]
+        let exited_cleanly = [self.thread.take(), reader, self.saver.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
 
-        if joined.contains(&false) {
+        if exited_cleanly.contains(&false) {
             Err(RunError::Panicked {
                 node: self.node,
                 thread: "snapshot",
@@ -265,13 +264,13 @@ impl SnapshotStoreHandle {
             .map_or(Ok(()), |tables| tables.store().check())
     }
 
-    /// The channel stays empty if the store fails or the node stops. The network thread notices
-    /// both.
+    /// Opens a snapshot on the snapshot thread. The channel stays empty if the store fails or the
+    /// node stops, both of which the network thread notices.
     pub(super) fn open(&self, info: SnapshotInfo) -> Receiver<Opened> {
-        let (give, opened) = bounded(1);
+        let (sender, opened) = bounded(1);
         self.push(Job::Open(
             info,
-            Box::new(move |opened| _ = give.send(opened)),
+            Box::new(move |opened| _ = sender.send(opened)),
         ));
         opened
     }
@@ -283,7 +282,7 @@ impl SnapshotStoreHandle {
         info: SnapshotInfo,
         mut applier: Applier,
     ) -> Receiver<Result<Applier, RestoreError>> {
-        let (give, installed) = bounded(1);
+        let (sender, installed) = bounded(1);
         let handle = self.clone();
         let restore = move |opened| {
             let result = match handle.restore(opened, &mut applier) {
@@ -294,7 +293,7 @@ impl SnapshotStoreHandle {
                     Err(error)
                 }
             };
-            _ = give.send(result);
+            _ = sender.send(result);
             handle.waker.wake();
         };
         self.push(Job::Open(info, Box::new(restore)));
@@ -377,6 +376,7 @@ impl SnapshotStoreHandle {
     }
 }
 
+/// Runs `jobs` one at a time and reports their results, until the node stops or the store fails.
 fn run_jobs(
     mut snapshot_store: Box<dyn SnapshotStore>,
     wal: &mut dyn Wal,
@@ -389,7 +389,7 @@ fn run_jobs(
         }
 
         let store = handle.tables.as_ref().map(|tables| &**tables.store());
-        let durable = || store.expect("only a durable node has checkpoints");
+        let table_store = || store.expect("only a durable node has checkpoints");
         let event = match job {
             Job::Take(wanted, view) => {
                 let view = Interruptible {
@@ -400,17 +400,17 @@ fn run_jobs(
                     .map(Some)
             }
             Job::Work(work) => execute_work(&mut *snapshot_store, (wal, store), work),
-            Job::Save(wanted, frozen) => frozen.save(durable(), &wanted).map(Some),
-            Job::Open(info, give) if handle.is_in_store(&info) => {
-                give(Opened {
+            Job::Save(wanted, frozen) => frozen.save(table_store(), &wanted).map(Some),
+            Job::Open(info, on_opened) if handle.is_in_store(&info) => {
+                on_opened(Opened {
                     info,
                     meta: Bytes::new(),
                     state: Box::new(io::empty()),
                 });
                 Ok(None)
             }
-            Job::Open(info, give) => {
-                let missing = || {
+            Job::Open(info, on_opened) => {
+                let missing_error = || {
                     StorageError::Damaged(format!(
                         "the snapshot of entry {} is missing",
                         info.index
@@ -418,9 +418,9 @@ fn run_jobs(
                 };
                 snapshot_store
                     .open(info.id)
-                    .and_then(|opened| opened.ok_or_else(missing))
+                    .and_then(|opened| opened.ok_or_else(missing_error))
                     .map(|opened| {
-                        give(opened);
+                        on_opened(opened);
                         None
                     })
             }
@@ -451,7 +451,7 @@ fn run_jobs(
 fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut job = Some(job);
     let mut run = || job.take().expect("the job runs once")();
-    let done = thread::scope(|scope| {
+    let outcome = thread::scope(|scope| {
         let thread = crate::node::service_thread("snapshot".to_owned()).spawn_scoped(scope, || {
             set_priority(Priority::Low);
             run()
@@ -463,19 +463,18 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     });
 
     // If no thread could be spawned, run the job here.
-    done.unwrap_or_else(run)
+    outcome.unwrap_or_else(run)
 }
 
-/// Aborts writing the view when the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,
     handle: SnapshotStoreHandle,
 }
 
 impl SnapshotView for Interruptible {
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+    fn write(self: Box<Self>, writer: &mut dyn Write) -> io::Result<()> {
         self.view.write(&mut Interrupted {
-            inner: to,
+            inner: writer,
             handle: &self.handle,
             len: 0,
         })
@@ -500,19 +499,19 @@ impl<T> Interrupted<'_, T> {
 }
 
 impl<T: Read> Read for Interrupted<'_, T> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.check()?;
-        self.inner.read(to)
+        self.inner.read(buffer)
     }
 }
 
 impl<T: Write> Write for Interrupted<'_, T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check()?;
-        let before = self.len;
+        let intervals_before = self.len / REPORT_EVERY;
         let written = self.inner.write(bytes)?;
         self.len += written as u64;
-        if before / REPORT_EVERY < self.len / REPORT_EVERY {
+        if self.len / REPORT_EVERY > intervals_before {
             self.handle.report(SnapshotStoreEvent::Saving(self.len));
         }
         Ok(written)

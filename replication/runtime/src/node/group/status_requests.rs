@@ -34,7 +34,8 @@ impl StatusRequests {
         self.counters.admin_requests_answered += 1;
     }
 
-    /// Queues a request, or drops it if the queue is full. Returns as [`Self::expect_report`] does.
+    /// Queues a request, or drops it if the queue is full. Returns `true` if the caller must
+    /// request a report.
     pub(super) fn push(&mut self, now: Instant, request: AdminRequest) -> bool {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push(request);

@@ -51,12 +51,13 @@ impl<T> JobQueue<T> {
         waiting.jobs.push_back(job);
         self.len.store(waiting.jobs.len() as u64, Ordering::Relaxed);
 
-        // Pollers take the first jobs, and each one beyond that wakes a sleeper.
+        // Each polling worker will take one job, so a sleeper is needed only for a job beyond
+        // those. If such jobs outnumber the sleepers, earlier calls have already woken them all.
         let unclaimed = waiting.jobs.len().saturating_sub(waiting.pollers);
-        let wakes = (1..=waiting.sleepers).contains(&unclaimed);
+        let should_wake = (1..=waiting.sleepers).contains(&unclaimed);
         drop(waiting);
 
-        if wakes {
+        if should_wake {
             self.has_job.notify_one();
         }
     }
@@ -65,7 +66,7 @@ impl<T> JobQueue<T> {
     ///
     /// Returns `None` once the queue is closed.
     pub fn take(&self, mut may_poll: impl FnMut() -> bool) -> Option<T> {
-        let mut polls = true;
+        let mut should_poll = true;
         let mut waiting = self.waiting.lock().expect(UNPOISONED);
         while !waiting.is_closed {
             if let Some(job) = waiting.jobs.pop_front() {
@@ -73,12 +74,10 @@ impl<T> JobQueue<T> {
                 return Some(job);
             }
 
-            if polls {
+            if should_poll {
                 waiting.pollers += 1;
                 drop(waiting);
-                polls = std::iter::repeat_with(&mut may_poll)
-                    .take_while(|may| *may)
-                    .any(|_| self.len.load(Ordering::Relaxed) > 0);
+                should_poll = self.poll_for_job(&mut may_poll);
                 waiting = self.waiting.lock().expect(UNPOISONED);
                 waiting.pollers -= 1;
                 continue;
@@ -89,6 +88,16 @@ impl<T> JobQueue<T> {
             waiting.sleepers -= 1;
         }
         None
+    }
+
+    /// Spins until a job appears, or returns `false` once `may_poll` does.
+    fn poll_for_job(&self, mut may_poll: impl FnMut() -> bool) -> bool {
+        while may_poll() {
+            if self.len.load(Ordering::Relaxed) > 0 {
+                return true;
+            }
+        }
+        false
     }
 
     /// Hands back a finished job, and returns whether the collector must be woken.

@@ -4,20 +4,15 @@ use std::sync::Arc;
 
 use super::sync::Mutex;
 
-/// Creates a bounded ring from a [`Returner`] to a [`Returns`].
+/// Creates a ring with `slots` slots, which must not be 0.
 ///
 /// The apply thread returns used buffers through it, so that the network thread can reuse them and
-/// they are freed where they were allocated.
-///
-/// This is only an optimization, so neither side ever blocks. If the ring is full or the slot is
-/// contended, the buffer is dropped instead.
+/// they are freed where they were allocated. This is only an optimization, so a buffer is dropped
+/// if the ring is full or the slot is contended.
 ///
 /// Each slot is a mutex that is only ever try-locked, and the two sides meet only when the ring is
 /// full or empty. Each side keeps its own position, so there is no shared index to order and no
 /// `unsafe`.
-///
-/// # Panics
-/// Panics if `slots` is 0.
 #[must_use]
 pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
     assert!(slots > 0, "a ring needs at least one slot");
@@ -49,10 +44,7 @@ pub struct Returns<T> {
 }
 
 impl<T: Send> Returner<T> {
-    /// Returns a buffer to the other side.
-    ///
-    /// # Errors
-    /// Hands the buffer back if the ring is full.
+    /// Returns a buffer to the other side, or hands it back if the ring is full.
     pub fn give(&mut self, buffer: T) -> Result<(), T> {
         // A locked slot is being emptied and a poisoned one is never reused, so both count as full.
         let Ok(mut slot) = self.slots[self.next].try_lock() else {

@@ -56,30 +56,30 @@ impl WakeFlag {
     /// may call this.
     #[must_use = "sleeping after `false` misses a wake-up"]
     pub fn prepare_sleep(&self, awaits_progress: bool) -> bool {
-        let (sleep, ends) = if awaits_progress {
+        let (sleep_bits, wake_bits) = if awaits_progress {
             (ASLEEP | AWAITS_PROGRESS, WOKEN | PROGRESS)
         } else {
             (ASLEEP, WOKEN)
         };
 
         // Relaxed suffices, because `awake` makes the items visible.
-        let before = self.0.fetch_or(sleep, Ordering::Relaxed);
+        let previous = self.0.fetch_or(sleep_bits, Ordering::Relaxed);
         debug_assert_eq!(
-            before & ASLEEP,
+            previous & ASLEEP,
             0,
             "`awake` must be called after each sleep"
         );
 
-        if before & ends != 0 {
+        if previous & wake_bits != 0 {
             self.awake();
         }
-        before & ends == 0
+        previous & wake_bits == 0
     }
 
     /// Records that the thread is awake and about to process its queues. Only the sleeping thread
     /// may call this.
     pub fn awake(&self) {
-        // Acquire makes the items of the wakeups that we clear visible.
+        // Acquire makes visible whatever was queued before the wakeups that this clears.
         self.0.swap(0, Ordering::Acquire);
     }
 

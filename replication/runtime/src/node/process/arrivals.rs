@@ -21,12 +21,13 @@ pub(super) struct Arrivals {
     messages: GroupAddress,
 }
 
-/// Counts datagrams received at an address (`here`), and by a fallback route (`elsewhere`).
+/// Counts the datagrams received at a multicast address, and those that took a fallback route.
 #[derive(Debug, Default)]
 struct GroupAddress {
     here: u64,
     elsewhere: u64,
-    /// The current interval counts as evidence, which requires a leader throughout.
+    /// Whether the current interval can show that the address is silent, which requires a leader
+    /// throughout.
     is_evidence: bool,
     silence: Recurring,
 }
@@ -38,10 +39,10 @@ impl GroupAddress {
 
     /// Records the running totals, and returns whether to warn that traffic keeps bypassing this
     /// address.
-    fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
-        let is_silent = self.is_evidence && here == self.here && elsewhere > self.elsewhere;
-        self.here = here;
-        self.elsewhere = elsewhere;
+    fn is_silent(&mut self, now: Instant, direct: u64, fallback: u64) -> bool {
+        let is_silent = self.is_evidence && direct == self.here && fallback > self.elsewhere;
+        self.here = direct;
+        self.elsewhere = fallback;
         self.is_evidence = true;
         is_silent && self.silence.occurs(now)
     }
@@ -50,20 +51,20 @@ impl GroupAddress {
 impl Arrivals {
     /// Warns about persistently silent addresses, checking at most once per [`INTERVAL`].
     ///
-    /// `fetched` counts the bodies that this node had to fetch from peers. It's `None` without a
-    /// leader, because nodes then use only unicast.
+    /// `bodies_fetched` counts the bodies that this node had to fetch from peers. It's `None`
+    /// without a leader, because nodes then use only unicast.
     pub(super) fn report(
         &mut self,
         now: Instant,
         sockets: &Sockets,
-        fetched: Option<u64>,
+        bodies_fetched: Option<u64>,
         is_leader: bool,
     ) {
         if is_leader {
             // Followers only unicast to the leader, which may not receive its own multicast.
             self.messages.skip_interval();
         }
-        let Some(bodies_fetched) = fetched else {
+        let Some(bodies_fetched) = bodies_fetched else {
             self.requests.skip_interval();
             self.messages.skip_interval();
             return;
@@ -82,9 +83,8 @@ impl Arrivals {
             // docs/internals/protocol/networks.md#clients-behind-nat.
             requests += received(REQUESTS);
         }
-        if address(GROUP_REQUESTS).port() != 0
-            && self.requests.is_silent(now, requests, bodies_fetched)
-        {
+        let is_bound = address(GROUP_REQUESTS).port() != 0;
+        if is_bound && self.requests.is_silent(now, requests, bodies_fetched) {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
                 "client requests reach other nodes but not this one, which has to fetch each of \

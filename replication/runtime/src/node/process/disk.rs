@@ -21,21 +21,16 @@ use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::RunError;
 use crate::node::failure::Failure;
 
-/// The network thread's handle to the disk thread.
 pub(super) struct Disk {
-    /// The last batch queued.
     pushed: u64,
-    /// The last batch reported to the core as persisted.
     reported: u64,
     shared: Arc<Shared>,
     node: NodeId,
-    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
 }
 
 struct Shared {
     queue: Queue,
-    /// The last batch persisted.
     safe: AtomicU64,
     failure: Failure,
     batches: AtomicU64,
@@ -93,9 +88,9 @@ impl Disk {
     pub(super) fn progress(&mut self) -> Result<Option<u64>, StorageError> {
         self.shared.failure.check("disk")?;
 
-        let safe = self.shared.safe.load(Ordering::Acquire);
-        let previous = std::mem::replace(&mut self.reported, safe);
-        Ok(if safe > previous { Some(safe) } else { None })
+        let persisted = self.shared.safe.load(Ordering::Acquire);
+        let previous = std::mem::replace(&mut self.reported, persisted);
+        Ok((persisted > previous).then_some(persisted))
     }
 
     pub(super) fn sync_durations(&self) -> Histogram {
@@ -195,6 +190,8 @@ impl Queue {
     }
 }
 
+/// The disk thread's loop: commits all waiting batches with one sync, until the queue is closed and
+/// empty.
 fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<(), StorageError> {
     let mut batches = Vec::new();
     let mut timeout = REST_AFTER;
@@ -204,15 +201,16 @@ fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<
             if !is_open {
                 return Ok(());
             }
+            // Nothing arrived for `REST_AFTER`. Tell the store once, then wait indefinitely.
             store.on_idle()?;
             timeout = Duration::MAX;
             continue;
         };
         timeout = REST_AFTER;
 
-        let began = Clock::new();
+        let stopwatch = Clock::new();
         commit(&mut store, &batches)?;
-        let nanos = began.now().as_nanos();
+        let sync_ns = stopwatch.now().as_nanos();
         shared.syncs.fetch_add(1, Ordering::Relaxed);
         shared
             .batches
@@ -225,9 +223,10 @@ fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<
             .sync_durations
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .record(nanos);
+            .record(sync_ns);
 
-        // If a batch is waiting, it would overwrite the marker right away and implies the same.
+        // Skip the marker if another batch is waiting, because that batch would overwrite it and
+        // also shows that the earlier ones are safe.
         if shared.queue.is_empty() {
             store.mark_safe()?;
         }

@@ -47,7 +47,6 @@ use crate::storage::{Activity, DiskStorage};
 /// read before they would be reported missing. See
 /// docs/internals/protocol/normal-case.md#acknowledgement.
 const CLIENT_BUDGET: usize = 512;
-/// Datagrams read from a peer socket per turn.
 const PEER_BUDGET: usize = 256;
 
 /// Supplies extra counters for a node's status reports.
@@ -61,7 +60,6 @@ pub struct Endpoint {
     sockets: Sockets,
     /// Multicast sockets, which must rejoin their groups when the interface changes.
     attached: Vec<Attachment>,
-    /// Held until it's handed to the apply thread.
     replies_protector: Option<ProtectorConfig>,
 }
 
@@ -111,7 +109,6 @@ impl Endpoint {
         self.sockets.waker()
     }
 
-    /// The secrets that authenticate TCP connections between members.
     fn secrets(&self) -> Vec<Secret> {
         self.keys
             .as_ref()
@@ -138,12 +135,10 @@ pub(super) struct Unread {
     pub(super) from_peers: bool,
 }
 
-/// The sockets, WAL and helper threads of a running process.
 pub(super) struct Process {
     /// Declared before `sockets`, because its thread uses their wakeup descriptor until dropped.
     watch: Watch,
     sockets: Sockets,
-    /// The WAL writer of a durable node.
     disk: Option<Disk>,
     network_changes: NetworkChanges,
     vitals: Vitals,
@@ -243,8 +238,8 @@ impl Process {
             .unwrap_or_else(|| self.now())
     }
 
-    /// Whether other threads may have queued events. They wake us for each one, so this is `false`
-    /// after being woken by a datagram.
+    /// Whether other threads may have queued events. They wake the network thread for each one, so
+    /// this is `false` if only a datagram ended the wait.
     pub(super) fn has_events(&self) -> bool {
         self.has_events
     }
@@ -258,24 +253,28 @@ impl Process {
         }
     }
 
-    /// Reads the readable sockets, or all of them if `everything` is set.
+    /// Reads the readable sockets, or all of them if `read_all` is set.
     ///
     /// Peer sockets are read first, so a request that arrived before an Append is read in the same
     /// call. With `expects_appends`, any peer message also triggers a read of multicast requests.
     pub(super) fn receive(
         &mut self,
-        everything: bool,
+        read_all: bool,
         expects_appends: bool,
     ) -> Result<Unread, RunError> {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
-        let [peers, peer_group, group_requests, requests] =
-            [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS].map(|socket| {
-                sockets.has(socket) && (everything || sockets.datapath().readable(socket))
-            });
+        let [
+            read_peers,
+            read_peer_group,
+            read_group_requests,
+            read_requests,
+        ] = [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS]
+            .map(|socket| sockets.has(socket) && (read_all || sockets.datapath().readable(socket)));
 
-        let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
-            if !is_read {
+        // Returns whether the socket used up its budget.
+        let mut read_if = |should_read: bool, socket, budget, batch: &mut ReceiveBatch| {
+            if !should_read {
                 return Ok(false);
             }
             let count = sockets
@@ -285,14 +284,15 @@ impl Process {
         };
 
         let batch = &mut self.from_peers;
-        let mut from_peers = has_more(peers, PEERS, PEER_BUDGET, batch)?;
-        from_peers |= has_more(peer_group, PEER_GROUP, PEER_BUDGET, batch)?;
+        let mut from_peers = read_if(read_peers, PEERS, PEER_BUDGET, batch)?;
+        from_peers |= read_if(read_peer_group, PEER_GROUP, PEER_BUDGET, batch)?;
 
         // An Append may refer to a body that arrived only after the wait.
-        let group_requests = group_requests || (expects_appends && !self.from_peers.is_empty());
+        let read_group_requests =
+            read_group_requests || (expects_appends && !self.from_peers.is_empty());
         let batch = &mut self.from_clients;
-        let mut from_clients = has_more(group_requests, GROUP_REQUESTS, CLIENT_BUDGET, batch)?;
-        from_clients |= has_more(requests, REQUESTS, CLIENT_BUDGET, batch)?;
+        let mut from_clients = read_if(read_group_requests, GROUP_REQUESTS, CLIENT_BUDGET, batch)?;
+        from_clients |= read_if(read_requests, REQUESTS, CLIENT_BUDGET, batch)?;
         Ok(Unread {
             from_clients,
             from_peers,
@@ -317,7 +317,6 @@ impl Process {
         batch.push(PEERS, to, packet);
     }
 
-    /// Like [`Process::send_to_peer`], with a copy for each address.
     pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes, is_urgent: bool) {
         let batch = if is_urgent {
             &mut self.urgent
@@ -383,7 +382,6 @@ impl Process {
         }
     }
 
-    /// Returns the disk space, if it was measured since the last call.
     pub(super) fn take_disk_space(&mut self) -> Option<hovercraft_core::storage::DiskSpace> {
         self.vitals.take_disk_space()
     }
@@ -403,19 +401,17 @@ impl Process {
         self.network_changes.is_due(now)
     }
 
-    /// See [`NetworkChanges::take`].
     pub(super) fn take_network_changes(
         &mut self,
         now: Instant,
         me: MemberId,
         members: &Membership,
-        misses_a_member: bool,
+        has_unreachable_member: bool,
     ) -> Vec<NetworkChange> {
         self.network_changes
-            .take(now, me, members, misses_a_member, &mut self.sockets)
+            .take(now, me, members, has_unreachable_member, &mut self.sockets)
     }
 
-    /// See [`Arrivals::report`].
     pub(super) fn report_silent_addresses(
         &mut self,
         now: Instant,

@@ -19,7 +19,7 @@ use r2p2::{Address, Instant};
 use super::sockets::Sockets;
 use crate::periodic::Periodic;
 
-/// Periods between name lookups while no member is missing.
+/// Periods between name lookups while all members are reachable.
 const LOOK_UP_EVERY: u32 = 8;
 
 /// Periods between scans while the OS announces no change. We must still scan, because a path MTU
@@ -39,7 +39,6 @@ struct Shared {
     machine: Option<Machine>,
 }
 
-/// The result of scanning this machine's interfaces and routes.
 #[derive(Debug)]
 struct Machine {
     /// Local addresses, starting with those used to reach peers.
@@ -48,7 +47,6 @@ struct Machine {
     packet_max: usize,
 }
 
-/// A network change that the node core must know about.
 #[derive(Debug)]
 pub(crate) enum NetworkChange {
     /// Routes carry UDP payloads up to `packet_max` bytes, of which the seal takes `seal_len`.
@@ -65,7 +63,6 @@ pub(crate) enum NetworkChange {
     },
 }
 
-/// The network thread's handle to the helper threads.
 #[derive(Debug)]
 pub(super) struct NetworkChanges {
     /// Kept up to date with the addresses of the aggregator, gateway and router.
@@ -120,20 +117,19 @@ impl NetworkChanges {
         })
     }
 
-    /// Whether it is time to call [`NetworkChanges::take`].
     pub(super) fn is_due(&self, now: Instant) -> bool {
         now >= self.next
     }
 
     /// Returns the changes since the last call, and updates this node's addresses in `sockets`.
     ///
-    /// From now on the threads watch `members`, and check more often if `misses_a_member`.
+    /// From now on the threads watch `members`, and check more often if `has_unreachable_member`.
     pub(super) fn take(
         &mut self,
         now: Instant,
         me: MemberId,
         members: &Membership,
-        misses_a_member: bool,
+        has_unreachable_member: bool,
         sockets: &mut Sockets,
     ) -> Vec<NetworkChange> {
         self.next = now + Periodic::INTERVAL / 8;
@@ -143,7 +139,7 @@ impl NetworkChanges {
             shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
             shared.listeners = listeners(&self.config, &self.entry, &shared.peers);
             shared.names = self.config.names.with_members(members, self.entry.node());
-            shared.misses_a_member = misses_a_member;
+            shared.misses_a_member = has_unreachable_member;
             (shared.found.take(), shared.machine.take())
         };
 
@@ -165,22 +161,26 @@ impl NetworkChanges {
         changes
     }
 
+    /// Turns the result of a name lookup into `changes`, and remembers the new addresses of this
+    /// node and of the network roles.
     fn follow_names(&mut self, found: Resolved, changes: &mut Vec<NetworkChange>) {
-        for (id, mut all) in found.nodes {
+        for (id, mut candidates) in found.nodes {
             if id == self.entry.node() {
-                // Stay put if the name merely gained an address.
-                all.sort_by_key(|addresses| {
-                    (
-                        !self.ips.contains(&addresses.peers.ip()),
-                        *addresses != self.own[0],
-                    )
+                // Prefer local addresses and then the current one, so that the node doesn't move
+                // just because its name gained an address.
+                candidates.sort_by_key(|addresses| {
+                    let is_local = self.ips.contains(&addresses.peers.ip());
+                    let is_current = *addresses == self.own[0];
+                    (!is_local, !is_current)
                 });
-                let before = std::mem::replace(&mut self.own, all.clone());
+                let previous = std::mem::replace(&mut self.own, candidates.clone());
+
+                // Without `listen`, the sockets are bound to the configured address and can't move.
                 if self.entry.listen.is_none() {
-                    if before != all && !all.contains(&self.entry.addresses()) {
+                    if previous != candidates && !candidates.contains(&self.entry.addresses()) {
                         tracing::warn!(
                             node = %id,
-                            address = %all[0].peers,
+                            address = %candidates[0].peers,
                             "this node's name resolves to another address than its sockets use; \
                              restart the node, and set listen = \"0.0.0.0\" so that it can move \
                              while running"
@@ -191,9 +191,12 @@ impl NetworkChanges {
             } else if self.config.names.of_node(id).is_none() {
                 // The name comes only from the membership, so the node may still be at its
                 // configured address.
-                all.extend(self.config.entry(id).map(NodeEntry::addresses));
+                candidates.extend(self.config.entry(id).map(NodeEntry::addresses));
             }
-            changes.push(NetworkChange::Node { id, addresses: all });
+            changes.push(NetworkChange::Node {
+                id,
+                addresses: candidates,
+            });
         }
 
         let config = &mut *self.config;
@@ -215,11 +218,10 @@ impl NetworkChanges {
     }
 }
 
-/// Returns the periodic task that resolves host names.
 fn name_lookup(shared: Arc<Mutex<Shared>>) -> impl FnMut() {
-    let mut turns = (0..LOOK_UP_EVERY).cycle();
+    let mut periods = (0..LOOK_UP_EVERY).cycle();
     move || {
-        if turns.next() == Some(0) || lock(&shared).misses_a_member {
+        if periods.next() == Some(0) || lock(&shared).misses_a_member {
             let names = lock(&shared).names.clone();
             let found = names.look_up();
             lock(&shared).found = Some(found);
@@ -233,12 +235,12 @@ fn interface_scan(
     advertised: IpAddr,
     mut attached: Vec<Attachment>,
 ) -> impl FnMut() {
-    let mut turns = (0..SCAN_EVERY).cycle();
+    let mut periods = (0..SCAN_EVERY).cycle();
     let mut watch = InterfaceWatch::start();
     let mut last_scanned = None;
     move || {
         let state = lock(&shared);
-        let others = (state.peers.clone(), state.listeners.clone());
+        let hosts = (state.peers.clone(), state.listeners.clone());
         let is_urgent = state.misses_a_member;
         drop(state);
 
@@ -247,12 +249,12 @@ fn interface_scan(
                 attachment.mark_removed(index);
             }
         });
-        let is_due = turns.next() == Some(0) || has_changed || is_urgent;
-        if !is_due && last_scanned.as_ref() == Some(&others) {
+        let is_due = periods.next() == Some(0) || has_changed || is_urgent;
+        if !is_due && last_scanned.as_ref() == Some(&hosts) {
             return;
         }
 
-        let (peers, listeners) = last_scanned.insert(others);
+        let (peers, listeners) = last_scanned.insert(hosts);
         let Some(machine) = Machine::toward(peers) else {
             // Keep the known addresses, and retry in the next period.
             last_scanned = None;
@@ -293,7 +295,8 @@ impl Machine {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
-    /// Returns `None` if the process is out of file descriptors.
+    /// Lists the local addresses and the routes to `peers`. Returns `None` if the process is out of
+    /// file descriptors.
     fn toward(peers: &[Address]) -> Option<Self> {
         let interfaces = match hovercraft_multicast::fan_out::interfaces() {
             Err(error) if is_out_of_descriptors(&error) => return None,
@@ -308,7 +311,9 @@ impl Machine {
             .into_iter()
             .flat_map(|interface| interface.addresses)
             .collect();
-        ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
+        let is_route_source = |ip: &IpAddr| routes.iter().any(|route| route.source == *ip);
+        ips.sort_by_key(|ip| (!is_route_source(ip), *ip));
+
         let packet_max = routes.iter().map(|route| route.packet_max).min();
         Some(Self {
             ips,

@@ -34,7 +34,6 @@ pub(super) const PEER_GROUP: SocketId = SocketId(3);
 /// some networks drop or rate-limit CS6 and EF.
 const URGENT_DSCP: u8 = 36;
 
-/// Socket names used in counters.
 const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 
 /// A node's sockets, which seal and open all datagrams unless `insecure` is set.
@@ -42,7 +41,6 @@ const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 pub struct Sockets {
     queues: Protected<Network<Box<dyn Datapath>>>,
     sender: Arc<dyn Sender>,
-    /// The datapath's name.
     name: &'static str,
     clock: Clock,
     count: usize,
@@ -50,7 +48,6 @@ pub struct Sockets {
     is_marked: bool,
 }
 
-/// A datapath, with fault injection if configured.
 #[derive(Debug)]
 enum Network<D> {
     Plain(D),
@@ -101,7 +98,7 @@ pub fn open(
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let join_error = |field| move |error| StartError::Join { field, error };
     let sender_error = |field| move |error: SenderError| StartError::Sender { field, error };
-    let system = |source| {
+    let system_error = |source| {
         StartError::Setup(SetupError::System {
             what: "open a socket",
             source,
@@ -112,9 +109,9 @@ pub fn open(
     let peer_group = config.peer_fan_out();
 
     // A port in `listen` moves all sockets, so errors must point to that key.
-    let has_own_ports = entry.listen.is_some_and(|listen| listen.port() != 0);
+    let has_listen_port = entry.listen.is_some_and(|listen| listen.port() != 0);
     let bind_local = |field, address| {
-        let field = if has_own_ports { "listen" } else { field };
+        let field = if has_listen_port { "listen" } else { field };
         bind(field, entry.local(address))
     };
 
@@ -123,7 +120,7 @@ pub fn open(
         (FanOut::Unicast, Some(address)) => bind_local("group_requests", address)?,
         // Group requests arrive at `requests`. An unbound placeholder keeps the socket ids stable.
         (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None)
-            .map_err(system)?
+            .map_err(system_error)?
             .into(),
         (FanOut::Auto, _) => request_group
             .join(entry.requests)
@@ -134,7 +131,7 @@ pub fn open(
     peer_group
         .configure_sender(&peers, config.ttl)
         .map_err(sender_error("peer_group"))?;
-    let joined = match config.fan_out {
+    let peer_group_socket = match config.fan_out {
         FanOut::Auto => Some(
             peer_group
                 .join(entry.peers)
@@ -144,13 +141,13 @@ pub fn open(
     };
 
     let mut attached = Vec::new();
-    if let Some(joined) = &joined {
+    if let Some(peer_group_socket) = &peer_group_socket {
         for (group, socket, ttl) in [
             (&request_group, &group_requests, None),
-            (&peer_group, joined, None),
+            (&peer_group, peer_group_socket, None),
             (&peer_group, &peers, Some(config.ttl)),
         ] {
-            attached.extend(Attachment::new(group, socket, ttl).map_err(system)?);
+            attached.extend(Attachment::new(group, socket, ttl).map_err(system_error)?);
         }
     }
 
@@ -158,7 +155,7 @@ pub fn open(
         receive_buffer: config.limits.receive_buffer,
         ..SocketOptions::default()
     };
-    let internal = SocketOptions {
+    let peer_options = SocketOptions {
         datagram_max: options.datagram_max.max(config.packet_max()),
         ..options
     };
@@ -166,10 +163,13 @@ pub fn open(
     setup.set_spin(config.spin());
     assert_eq!(setup.add_socket(requests, options), REQUESTS);
     assert_eq!(setup.add_socket(group_requests, options), GROUP_REQUESTS);
-    assert_eq!(setup.add_socket(peers, internal), PEERS);
-    let count = PEER_GROUP.0 + usize::from(joined.is_some());
-    if let Some(joined) = joined {
-        assert_eq!(setup.add_socket(joined, internal), PEER_GROUP);
+    assert_eq!(setup.add_socket(peers, peer_options), PEERS);
+    let count = PEER_GROUP.0 + usize::from(peer_group_socket.is_some());
+    if let Some(peer_group_socket) = peer_group_socket {
+        assert_eq!(
+            setup.add_socket(peer_group_socket, peer_options),
+            PEER_GROUP
+        );
     }
 
     let datapath = provider.open(setup)?;
@@ -208,6 +208,7 @@ impl<D> Network<D> {
             receive_duplication: duplicate,
             ..Faults::NONE
         };
+        // Spread the small stream numbers over all bits.
         let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut faulty = Faulty::new(inner, seed, receiving);
         faulty.set(
@@ -277,7 +278,7 @@ impl Sockets {
     }
 
     /// Tells the protector where this node can be reached: at `advertised` and, for wildcard
-    /// sockets, at all `ips`. Also picks the source address of wildcard sockets.
+    /// sockets, at all local `ips`. Also picks the source address of wildcard sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops replies that don't come from the address the client sent to.
         let is_wildcard = self
@@ -285,16 +286,19 @@ impl Sockets {
             .local_address(REQUESTS)
             .ip()
             .is_unspecified();
-        let source = advertised
+        let reply_source = advertised
             .first()
             .map(|addresses| addresses.requests.ip())
             .filter(|ip| is_wildcard && ips.contains(ip));
-        self.sender.set_source(REQUESTS, source);
+        self.sender.set_source(REQUESTS, reply_source);
 
-        // Nodes that have never met know each other only by their advertised addresses.
-        let source = advertised.first().map(|addresses| addresses.peers.ip());
-        let is_other = |ip: &IpAddr| is_wildcard && ips.iter().skip(1).any(|other| other == ip);
-        self.sender.set_source(PEERS, source.filter(is_other));
+        // Nodes that have never met know each other only by their advertised addresses. The first
+        // of `ips` is the source by default, so it needn't be set.
+        let peer_source = advertised.first().map(|addresses| addresses.peers.ip());
+        let needs_override =
+            |ip: &IpAddr| is_wildcard && ips.iter().skip(1).any(|other| other == ip);
+        self.sender
+            .set_source(PEERS, peer_source.filter(needs_override));
 
         for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
             let local = self.datapath().local_address(socket);
@@ -304,23 +308,23 @@ impl Sockets {
             } else {
                 &bound
             };
-            let stated = advertised.iter().filter_map(|addresses| {
-                [
-                    Some(addresses.requests),
-                    addresses.group_requests,
-                    Some(addresses.peers),
-                ][socket.0]
+            let advertised_for_socket = advertised.iter().filter_map(|addresses| match socket {
+                REQUESTS => Some(addresses.requests),
+                GROUP_REQUESTS => addresses.group_requests,
+                _ => Some(addresses.peers),
             });
 
             // Every host has the loopback addresses, so a packet sealed for one could be replayed
             // to another node.
-            let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
-            let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
+            let local_ips = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
+            let mut reachable_at: Vec<_> = local_ips
+                .map(|ip| Address::new(*ip, local.port()))
+                .collect();
             // The protector treats the first address as the source.
-            all.sort_by_key(|at| Some(at.ip()) != source);
-            all.extend(stated);
+            reachable_at.sort_by_key(|address| Some(address.ip()) != peer_source);
+            reachable_at.extend(advertised_for_socket);
             if let Some(protector) = self.queues.protector_mut() {
-                protector.set_addresses(socket.0, all);
+                protector.set_addresses(socket.0, reachable_at);
             }
         }
     }
@@ -336,12 +340,12 @@ impl Sockets {
         }
     }
 
-    /// See [`Datapath::defer`].
     pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
         self.queues.inner_mut().inner_mut().defer(socket, deferred);
     }
 
-    /// Only urgent batches get a priority DSCP, or snapshots would displace client traffic.
+    /// Sends `batch` to peers. Only urgent batches get a priority DSCP, or snapshots would displace
+    /// client traffic.
     ///
     /// The socket keeps its DSCP until a batch needs the other one, so an idle node never changes
     /// it.
@@ -378,23 +382,21 @@ impl Sockets {
         entry: &NodeEntry,
         protector: Option<ProtectorConfig>,
     ) -> ReplySender {
-        let network = Network::new(
-            Arc::clone(&self.sender),
-            config,
-            u64::from(entry.id) | 1 << 32,
-        );
+        // Differs from the network thread's stream, which is just the node id.
+        let fault_stream = u64::from(entry.id) | 1 << 32;
+        let network = Network::new(Arc::clone(&self.sender), config, fault_stream);
         ReplySender {
             datapath: Protected::new(network, protector.map(PacketProtector::new)),
         }
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
-        let mut all = Vec::new();
+        let mut counters = Vec::new();
         for (index, name) in NAMES.into_iter().enumerate().take(self.count) {
             let socket = SocketId(index);
-            all.extend(of_socket("socket", name, self.datapath().measured(socket)));
+            counters.extend(of_socket("socket", name, self.datapath().measured(socket)));
             if let Network::Faulty(faulty) = self.queues.inner() {
-                all.extend(of_socket(
+                counters.extend(of_socket(
                     "faults",
                     name,
                     faulty.fault_counters(socket).iter(),
@@ -403,19 +405,19 @@ impl Sockets {
         }
 
         if let Some(protector) = self.queues.protector() {
-            all.extend(of_part("protector", protector.counters().iter()));
+            counters.extend(of_part("protector", protector.counters().iter()));
         }
-        all
+        counters
     }
 }
 
-/// Names each counter `part.name.socket`.
+/// Names each counter `component.name.socket`.
 fn of_socket(
-    part: &'static str,
+    component: &'static str,
     socket: &'static str,
     counters: impl Iterator<Item = (&'static str, u64)>,
 ) -> impl Iterator<Item = (String, u64)> {
-    of_part(part, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
+    of_part(component, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
 }
 
 impl<D: Queues> Queues for Network<D> {
@@ -439,7 +441,6 @@ impl<D: Queues> Queues for Network<D> {
     }
 }
 
-/// Sends replies from the apply thread.
 #[derive(Debug)]
 pub(crate) struct ReplySender {
     datapath: Protected<Network<Arc<dyn Sender>>>,

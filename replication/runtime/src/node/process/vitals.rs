@@ -14,14 +14,14 @@ use r2p2_udp::wall_time;
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
 use crate::storage::{Activity, files};
 
-/// How often free disk space is measured.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Used within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL retained for peers could consume
 /// a small disk's whole reserve between measurements.
 const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
 const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 
-/// Disk space is queried on a separate thread, because a failing disk can block the call.
+/// Measures resource usage. Disk space is queried on a separate thread, because a failing disk can
+/// block the call.
 pub(super) struct Vitals {
     /// Holds only the newest measurement.
     measurements: Receiver<Measurement>,
@@ -40,7 +40,7 @@ struct Measurement {
 impl Vitals {
     /// Starts measuring a durable node's data directory. Without one, no thread is started.
     pub(super) fn spawn(disk: Option<(PathBuf, Arc<Activity>)>) -> io::Result<Self> {
-        let (newest, measurements) = bounded(1);
+        let (sender, measurements) = bounded(1);
         let (stop, stopped) = bounded(0);
         let vitals = Self {
             measurements: measurements.clone(),
@@ -54,23 +54,26 @@ impl Vitals {
         let measure = move || {
             let raw = files().space(&directory)?;
             _ = measurements.try_recv();
-            _ = newest.try_send(Measurement {
+            _ = sender.try_send(Measurement {
                 raw,
                 for_core: tables.with_working_space(raw),
             });
             Some(raw)
         };
 
-        let raw = measure();
+        let first = measure();
         thread::Builder::new()
             .name("disk-space".to_owned())
             .spawn(move || {
-                let mut last = raw;
+                let mut last = first;
                 while stopped.recv_timeout(interval_after(last)) == Err(RecvTimeoutError::Timeout) {
                     last = measure();
                 }
             })?;
-        Ok(Self { raw, ..vitals })
+        Ok(Self {
+            raw: first,
+            ..vitals
+        })
     }
 
     /// Returns the disk space for the core, if it was measured since the last call.

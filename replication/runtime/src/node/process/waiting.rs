@@ -56,9 +56,14 @@ impl<'a> WaitingSockets<'a> {
         let me = self.endpoint.entry.member();
         let now = sockets.clock().now();
         if self.network_changes.is_due(now) {
-            let changes = self
-                .network_changes
-                .take(now, me, &self.configured, false, sockets);
+            let has_unreachable_member = false;
+            let changes = self.network_changes.take(
+                now,
+                me,
+                &self.configured,
+                has_unreachable_member,
+                sockets,
+            );
             for change in changes {
                 if let NetworkChange::Node { id, addresses } = change
                     && id == me.node()
@@ -68,24 +73,26 @@ impl<'a> WaitingSockets<'a> {
             }
         }
 
+        // Refresh which sockets are readable, without blocking.
         sockets.wait(Some(Instant::ZERO))?;
-        let requests = Some(Socket::Requests);
-        let peers = Some(Socket::Peers);
         for (id, socket) in [
-            (REQUESTS, requests),
+            (REQUESTS, Some(Socket::Requests)),
             (GROUP_REQUESTS, None),
-            (PEERS, peers),
-            (PEER_GROUP, peers),
+            (PEERS, Some(Socket::Peers)),
+            (PEER_GROUP, Some(Socket::Peers)),
         ] {
-            if sockets.has(id) {
-                sockets.receive(id, PEER_BUDGET, &mut self.batch)?;
-                let copies = self
-                    .batch
-                    .iter()
-                    .filter_map(|got| Some((socket?, got.from, Bytes::copy_from_slice(got.bytes))));
-                self.received.extend(copies);
-                self.batch.clear();
+            if !sockets.has(id) {
+                continue;
             }
+
+            sockets.receive(id, PEER_BUDGET, &mut self.batch)?;
+            if let Some(socket) = socket {
+                for datagram in self.batch.iter() {
+                    let bytes = Bytes::copy_from_slice(datagram.bytes);
+                    self.received.push_back((socket, datagram.from, bytes));
+                }
+            }
+            self.batch.clear();
         }
         Ok(())
     }

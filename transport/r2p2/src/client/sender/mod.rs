@@ -59,6 +59,8 @@ pub(crate) struct Sender {
     /// Latest reply or DROP for a non-admin request, or change of cluster id.
     heard: Instant,
     waits_since: Instant,
+    /// Whether a retransmission timeout has fired since the last [`Self::take_timed_out`].
+    has_timed_out: bool,
 }
 
 impl Sender {
@@ -81,7 +83,12 @@ impl Sender {
             admin_wait: Duration::ZERO,
             heard: Instant::ZERO,
             waits_since: Instant::ZERO,
+            has_timed_out: false,
         }
+    }
+
+    pub(crate) fn take_timed_out(&mut self) -> bool {
+        std::mem::take(&mut self.has_timed_out)
     }
 
     #[inline]
@@ -525,6 +532,7 @@ impl Sender {
         };
         if !matches!(part, Part::Round(_)) {
             cx.counters.timeouts += 1;
+            self.has_timed_out = true;
             // An inquiry will reveal any loss, so shrink the window only if the inquiry times out
             // too. Otherwise every reply from a distant node would halve a small window.
             let exempt_timeouts = if part == Part::Inquiry { 1 } else { 0 };

@@ -29,7 +29,6 @@ use crate::node::process::REQUESTS;
 /// entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
-/// Executes requests between turns of the network loop.
 pub(in crate::node::group) struct Inline {
     applier: Slot,
     progress: Option<Progress>,
@@ -113,6 +112,8 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
+    /// Executes queued jobs until the time slice runs out or none can proceed, then collects their
+    /// replies and progress.
     fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
         let Slot::Ready(applier) = &mut self.applier else {
@@ -125,14 +126,16 @@ impl Execution for Inline {
             return Ok(false);
         }
 
-        let begun = self.clock.now();
-        let io_time = self
-            .paused_at
-            .map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
-        let end_min = begun + io_time;
-        let mut now = begun;
-        let mut end = end_min.max(begun + SLICE);
-        while now < end
+        // Run for at least as long as the I/O since the last pause took. See `TURN_MAX`.
+        let started_at = self.clock.now();
+        let io_time = self.paused_at.map_or(Duration::ZERO, |paused_at| {
+            started_at.since(paused_at).min(TURN_MAX)
+        });
+        let earliest_deadline = started_at + io_time;
+        let mut deadline = earliest_deadline.max(started_at + SLICE);
+
+        let mut now = started_at;
+        while now < deadline
             && let Slot::Ready(applier) = &mut self.applier
         {
             let jobs = self.backlog.jobs_mut();
@@ -158,7 +161,7 @@ impl Execution for Inline {
             }
 
             let work = &jobs[0].work;
-            end = end_min.max(begun + work.slice());
+            deadline = earliest_deadline.max(started_at + work.slice());
             let mut stage_times = None;
             match work {
                 Work::Snapshot(wanted) => {
@@ -171,6 +174,7 @@ impl Execution for Inline {
                         halt: None,
                         ..Progress::of(applier, now)
                     });
+                    // Move the applier to the snapshot thread, which restores it.
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
                     if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder)
                     {
@@ -179,7 +183,7 @@ impl Execution for Inline {
                 }
                 _ => {
                     applier.look_ahead(jobs.iter().map(|job| &job.work));
-                    match execute_first(applier, jobs, self.clock, begun, replies) {
+                    match execute_first(applier, jobs, self.clock, started_at, replies) {
                         Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
@@ -190,11 +194,8 @@ impl Execution for Inline {
             self.recorder.executed(now, stage_times);
         }
 
-        self.paused_at = if now >= end && !self.backlog.is_empty() {
-            Some(now)
-        } else {
-            None
-        };
+        let has_work_left = now >= deadline && !self.backlog.is_empty();
+        self.paused_at = has_work_left.then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
             let mut progress = Progress::of(applier, now);
@@ -205,6 +206,7 @@ impl Execution for Inline {
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
 
+        // After a failed table read the replies may be wrong, so they must not be sent.
         if let Err(error) = self.snapshot_store.check_tables() {
             replies.clear();
             return Err(StopReason::from(error).into());

@@ -28,7 +28,6 @@ use crate::node::RunError;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
-/// Work for the applier.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) work: Work,
@@ -59,15 +58,15 @@ fn split_first(jobs: &mut VecDeque<Job>) {
 /// Executes and removes the first job, which must not need the snapshot store.
 ///
 /// Entries are executed in place, because moving one copies about 200 bytes. A bundle is
-/// interrupted when the [slice](Work::slice) that started at `begun` runs out, and its remaining
-/// operations stay at the front of `jobs`.
+/// interrupted when the [slice](Work::slice) that started at `started_at` runs out, and its
+/// remaining operations stay at the front of `jobs`.
 ///
 /// Returns the stage times to record, unless the job was interrupted or the applier is halted.
 fn execute_first(
     applier: &mut Applier,
     jobs: &mut VecDeque<Job>,
     clock: Clock,
-    begun: Instant,
+    started_at: Instant,
     replies: &mut TransmitBatch,
 ) -> Result<Option<StageTimes>, ApplyPanic> {
     let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
@@ -82,18 +81,20 @@ fn execute_first(
         return Ok(stage_times);
     };
 
-    let mut tick = if committed.count() > 1 {
+    // Only a bundle can be interrupted, so a single operation doesn't need the clock.
+    let mut last_tick = if committed.count() > 1 {
         coarse_ticks()
     } else {
         0
     };
     let mut should_continue = |_: &mut Applier, operation: &Committed, effect| {
-        // Reading the precise clock would add a tenth to a small write, so writes check it only
+        // Reading the precise clock would slow a small write by a tenth, so writes check it only
         // when the coarse clock ticks. Reads always check, because slow ones must be answered in
         // parts so that the client spreads them over the nodes.
-        let mut has_ticked = || std::mem::replace(&mut tick, coarse_ticks()) != tick;
-        let checks_clock = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
-        !checks_clock || clock.now() < begun + operation.slice()
+        let mut has_ticked = || std::mem::replace(&mut last_tick, coarse_ticks()) != last_tick;
+        let should_check_clock =
+            !operation.part.is_last && (effect == Effect::Queried || has_ticked());
+        !should_check_clock || clock.now() < started_at + operation.slice()
     };
 
     match applier.apply(committed, send, &mut should_continue) {
@@ -118,14 +119,11 @@ fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &Sn
     }
 }
 
-/// The applier and everything needed to run it.
 pub(super) struct Setup {
     pub(super) applier: Applier,
     pub(super) snapshot_store: SnapshotStoreHandle,
-    /// Receives the results of local reads.
     pub(super) local: LocalReplica,
     pub(super) clock: Clock,
-    /// Wakes the network thread.
     pub(super) waker: Waker,
     pub(super) node: NodeId,
     pub(super) on_panic: OnPanic,
@@ -155,9 +153,9 @@ pub(super) trait Execution: Send {
     /// Whether the network thread may block, in which case it must call [`Execution::resume`]
     /// afterwards.
     ///
-    /// The apply thread wakes it only for urgent results, or for any progress if `awaits` returns
-    /// `true`.
-    fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool;
+    /// The apply thread wakes it only for urgent results, or for any progress if `awaits_progress`
+    /// returns `true`.
+    fn may_sleep(&self, awaits_progress: &dyn Fn() -> bool) -> bool;
 
     /// Records that the network thread is awake again and needs no wakeups.
     fn resume(&self);
@@ -248,14 +246,13 @@ impl Report {
 /// What to do when the service panics on an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnPanic {
-    /// Stop the node.
     Stop,
     /// Execute nothing more until the group decides to skip the entry.
     Halt,
 }
 
 impl OnPanic {
-    /// Returns an error if the node must stop.
+    /// Logs a panic that the node can survive, and returns an error if it must stop.
     pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), RunError> {
         if panic.is_failed_read() {
             // The next table check stops the node with the root cause.

@@ -27,10 +27,10 @@ pub(in crate::node::group) fn default_count(cores: usize) -> usize {
 
 /// Returns a closure to call between polls. It yields the CPU and says whether to keep polling.
 pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
-    let mut end = None;
+    let mut deadline = None;
     move || {
         let now = clock.now();
-        let keep_polling = now < *end.get_or_insert(now + poll_time(workers));
+        let keep_polling = now < *deadline.get_or_insert(now + poll_time(workers));
         if keep_polling {
             thread::yield_now();
         }
@@ -55,7 +55,7 @@ pub(super) struct Workers {
     wake: Arc<dyn Fn() + Send + Sync>,
     /// Jobs dispatched but not yet collected.
     outstanding: usize,
-    /// How many of those are reads on a view.
+    /// How many outstanding jobs are reads on a view.
     views: usize,
     /// Reads on views that exceed the limit of `count_max`.
     parked: VecDeque<Box<Job>>,
@@ -139,7 +139,7 @@ impl Workers {
         }
 
         self.queue.collect(&mut self.finished);
-        let count = self.finished.len();
+        let finished_count = self.finished.len();
         while let Some(job) = self.finished.pop() {
             self.record(job.ticket(), recorder);
             self.outstanding -= 1;
@@ -151,7 +151,7 @@ impl Workers {
             }
             applier.complete(job, &mut |to, packet| replies.push(REQUESTS, to, packet));
         }
-        count > 0
+        finished_count > 0
     }
 
     fn record(&mut self, ticket: Ticket, recorder: &mut Recorder) {
@@ -160,6 +160,8 @@ impl Workers {
         }
     }
 
+    /// Hands `job` to a worker, starting one if needed. If no thread can be started, the job runs
+    /// on the calling thread.
     fn dispatch(&mut self, mut job: Box<Job>) {
         if job.is_on_view() && self.views >= self.count_max {
             self.parked.push_back(job);
@@ -171,6 +173,7 @@ impl Workers {
         }
         self.outstanding += 1;
 
+        // Keep one thread more than the reads on views occupy, for writes.
         let threads_max = self.count_max.max(self.views + 1);
         if self.can_spawn && self.threads.len() < self.outstanding.min(threads_max) {
             self.spawn();

@@ -1,8 +1,9 @@
 //! The watcher's TCP connections, and what it means when one ends.
 //!
 //! Each side identifies itself and then sends nothing. A running member never closes a connection
-//! cleanly, so a clean close means that its process exited. After any other failure we reconnect: a
-//! refusal also means an exit, while an answer means that only the connection failed.
+//! cleanly, so a clean close means that its process exited. After any other failure, the watcher
+//! reconnects. If that is refused, the process has exited too; if the same process answers, only
+//! the connection failed.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -38,11 +39,13 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Limit on immediate reconnects to a member that accepts and then closes. One isn't enough,
 /// because an exiting process may close its connections before its listener.
 const RECONNECTS_MAX: u32 = 10;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_RETRIES: u32 = 5;
 
 const LISTENER: Token = Token(0);
 const WAKE_UP: Token = Token(1);
 
-/// One process of another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node) struct PeerProcess {
     pub(in crate::node) member: MemberId,
@@ -63,7 +66,6 @@ pub(super) struct Connections<'a> {
     hello: Hello,
     /// Empty if `insecure` is set.
     secrets: Vec<Secret>,
-    /// Where other members connect to us.
     address: Address,
     clock: Clock,
     wake_up: &'a UnixStream,
@@ -87,13 +89,11 @@ struct Target {
 
 struct Connection {
     stream: TcpStream,
-    /// The member that we dialed, or `None` if the connection is incoming.
     to: Option<MemberId>,
     /// The configured address of the accepting side.
     address: Address,
     is_connected: bool,
     exchange: Exchange,
-    /// Set once the peer has identified itself.
     peer: Option<PeerProcess>,
     /// Handshake deadline. A connection that outlives it counts as stable.
     deadline: Instant,
@@ -118,7 +118,7 @@ impl<'a> Connections<'a> {
     pub(super) fn new(
         hello: Hello,
         secrets: Vec<Secret>,
-        own: Address,
+        advertised: Address,
         address: Address,
         clock: Clock,
         wake_up: &'a UnixStream,
@@ -140,7 +140,7 @@ impl<'a> Connections<'a> {
         Ok(Self {
             hello,
             secrets,
-            address: own,
+            address: advertised,
             clock,
             wake_up,
             counters,
@@ -153,7 +153,7 @@ impl<'a> Connections<'a> {
         })
     }
 
-    /// Returns why we can't accept connections, if so. Outgoing ones still work.
+    /// Returns the error that prevents incoming connections, if any. Outgoing ones still work.
     pub(super) fn listen_error(&self) -> Option<String> {
         self.listener.as_ref().err().map(ToString::to_string)
     }
@@ -192,7 +192,7 @@ impl<'a> Connections<'a> {
             for event in &events {
                 match event.token() {
                     LISTENER => self.accept(&mut report),
-                    WAKE_UP => while matches!(self.wake_up.read(&mut [0; 64]), Ok(1..)) {},
+                    WAKE_UP => self.drain_wake_up(),
                     token => self.advance(token, &mut report),
                 }
             }
@@ -200,23 +200,28 @@ impl<'a> Connections<'a> {
         }
     }
 
+    fn drain_wake_up(&mut self) {
+        while matches!(self.wake_up.read(&mut [0; 64]), Ok(1..)) {}
+    }
+
+    /// Replaces the members to watch, and drops the connections to former ones.
     fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
-        // Proofs cover the accepting side's address, and we may have moved.
-        if let Some(own) = members.iter().position(|(id, _)| *id == self.hello.member) {
-            self.address = members.remove(own).1;
+        // The handshake authenticates the accepting side's address, so track where this node is.
+        if let Some(index) = members.iter().position(|(id, _)| *id == self.hello.member) {
+            self.address = members.remove(index).1;
         }
 
         let now = self.clock.now();
         self.members
             .retain(|id, target| members.contains(&(*id, target.address)));
         for (id, address) in members {
-            let new = Target {
+            let target = Target {
                 address,
                 retry_at: now,
                 retry_delay: RETRY_MIN,
                 reconnects: 0,
             };
-            self.members.entry(id).or_insert(new);
+            self.members.entry(id).or_insert(target);
         }
 
         let members = &self.members;
@@ -240,6 +245,7 @@ impl<'a> Connections<'a> {
             .map(|(id, target)| (*id, target))
     }
 
+    /// Returns when the next connection attempt or handshake timeout is due.
     fn next_due(&self) -> Option<Instant> {
         let retries = self.unconnected().map(|(_, target)| target.retry_at);
         let unidentified = self
@@ -263,6 +269,8 @@ impl<'a> Connections<'a> {
         }
     }
 
+    /// Dials member `id`, and backs off the next attempt. With a `suspect`, the outcome shows
+    /// whether that process has exited.
     fn connect(
         &mut self,
         id: MemberId,
@@ -312,12 +320,15 @@ impl<'a> Connections<'a> {
         }
     }
 
+    /// Accepts pending connections from members' hosts, and refuses all others.
     fn accept(&mut self, report: &mut impl FnMut(PeerProcess)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
             self.evict_unidentified();
 
-            let is_source = |target: &Target| target.address.ip() == from.ip().to_canonical();
-            if self.connections.len() >= CONNECTIONS_MAX || !self.members.values().any(is_source) {
+            let is_at_peer_ip = |target: &Target| target.address.ip() == from.ip().to_canonical();
+            if self.connections.len() >= CONNECTIONS_MAX
+                || !self.members.values().any(is_at_peer_ip)
+            {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
             } else if let Some(token) = self.add(stream, None, None) {
                 self.advance(token, report);
@@ -325,8 +336,8 @@ impl<'a> Connections<'a> {
         }
     }
 
-    /// Makes room at the limit, so that a flood of unauthenticated connections can't lock out
-    /// members, which identify themselves immediately.
+    /// Drops the oldest unidentified incoming connection if there are too many, so that a flood of
+    /// them can't lock out members, which identify themselves immediately.
     fn evict_unidentified(&mut self) {
         let mut unidentified = self
             .connections
@@ -340,17 +351,19 @@ impl<'a> Connections<'a> {
         }
     }
 
+    /// Registers `stream` for polling and returns its token. `dialed` is `None` for an incoming
+    /// connection.
     fn add(
         &mut self,
         mut stream: TcpStream,
-        to: Option<MemberId>,
+        dialed: Option<MemberId>,
         suspect: Option<PeerProcess>,
     ) -> Option<Token> {
         // Without keep-alive, connections to vanished machines would linger forever.
         let keepalive = TcpKeepalive::new()
-            .with_time(RETRY_MAX * 10)
-            .with_interval(RETRY_MAX)
-            .with_retries(5);
+            .with_time(KEEPALIVE_IDLE)
+            .with_interval(KEEPALIVE_INTERVAL)
+            .with_retries(KEEPALIVE_RETRIES);
         _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
 
         self.last_token.0 += 1;
@@ -360,13 +373,13 @@ impl<'a> Connections<'a> {
             .register(&mut stream, self.last_token, interest)
             .ok()?;
 
-        let target = to
+        let dialed_address = dialed
             .and_then(|id| self.members.get(&id))
             .map(|target| target.address);
         let connection = Connection {
             stream,
-            to,
-            address: target.unwrap_or(self.address),
+            to: dialed,
+            address: dialed_address.unwrap_or(self.address),
             is_connected: false,
             exchange: Exchange::default(),
             peer: None,
@@ -390,7 +403,7 @@ impl<'a> Connections<'a> {
             && !was_identified
             && let Some(peer) = connection.peer
         {
-            let from = connection
+            let peer_ip = connection
                 .stream
                 .peer_addr()
                 .map(|address| address.ip().to_canonical())
@@ -398,11 +411,12 @@ impl<'a> Connections<'a> {
             let suspect = connection.suspect.take();
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
 
-            let address = self
+            // The peer has just identified itself, and must be a member at its listed address.
+            let member_ip = self
                 .members
                 .get(&peer.member)
                 .map(|target| target.address.ip());
-            if address.is_none() || from != address {
+            if member_ip.is_none() || peer_ip != member_ip {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
                 self.connections.remove(&token);
             }
@@ -411,6 +425,7 @@ impl<'a> Connections<'a> {
                 Some(suspect) if suspect == peer => {
                     self.counters.broken.fetch_add(1, Ordering::Relaxed);
                 }
+                // Another process has taken over the suspect's address.
                 Some(suspect) => self.report_end(suspect, report),
                 None => {}
             }
@@ -438,11 +453,14 @@ impl<'a> Connections<'a> {
         };
         if matches!(status, Status::Refused) {
             self.report_end(process, report);
-        } else if !self
+            return;
+        }
+
+        let is_being_probed = self
             .connections
             .values()
-            .any(|connection| connection.suspect == Some(process))
-        {
+            .any(|connection| connection.suspect == Some(process));
+        if !is_being_probed {
             self.reconnect(process, was_stable, report);
         }
     }
@@ -461,7 +479,8 @@ impl<'a> Connections<'a> {
     }
 }
 
-/// Binds to `source` first, because the OS might otherwise pick any local address.
+/// Starts a non-blocking connect from `source`, because the OS might otherwise pick any local
+/// address.
 fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(
         Domain::for_address(to.into()),
@@ -469,7 +488,7 @@ fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
         Some(Protocol::TCP),
     )?;
     socket.set_nonblocking(true)?;
-    // If that fails, as behind a NAT or with the wrong address family, let the OS choose.
+    // If binding fails, as behind a NAT or with the wrong address family, let the OS choose.
     _ = socket.bind(&SocketAddr::new(source, 0).into());
     match socket.connect(&SocketAddr::from(to).into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
@@ -511,21 +530,22 @@ impl Connection {
 
         let mut bytes = [0; 128];
         loop {
-            let read = match self.stream.read(&mut bytes) {
+            let len = match self.stream.read(&mut bytes) {
                 Ok(0) => return Status::Closed,
-                Ok(read) => read,
+                Ok(len) => len,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Status::Open,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(_) => return Status::Broken,
             };
+            // Nothing may follow the handshake.
             if self.peer.is_some() {
                 return Status::Invalid;
             }
 
-            let opened = self.to.is_some();
+            let is_dialer = self.to.is_some();
             let reply = match self
                 .exchange
-                .receive(&bytes[..read], secrets, self.address, opened)
+                .receive(&bytes[..len], secrets, self.address, is_dialer)
             {
                 Step::Send(reply) => reply,
                 Step::Identified(peer, reply) if peer.group == hello.group => {

@@ -14,12 +14,9 @@ const TAG_LEN: usize = Secret::LEN;
 /// The last byte is the format version.
 const MAGIC: [u8; 4] = *b"HCW\x01";
 
-/// One side of a handshake.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// Our encoded `Hello` and nonce.
     sent: Vec<u8>,
-    /// Whether we've sent our tag.
     has_proved: bool,
     received: Vec<u8>,
 }
@@ -43,14 +40,14 @@ impl Exchange {
         &self.sent
     }
 
-    /// Processes `bytes` from the peer. `to` is the accepting side's configured address, and
-    /// `opened` is `true` on the dialing side.
+    /// Processes `bytes` from the peer, and returns the next step. `dialed` is the accepting side's
+    /// configured address.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
         secrets: &[Secret],
-        to: Address,
-        opened: bool,
+        dialed: Address,
+        is_dialer: bool,
     ) -> Step {
         self.received.extend_from_slice(bytes);
         let (hello_len, tag_len) = if secrets.is_empty() {
@@ -61,31 +58,34 @@ impl Exchange {
         if self.received.len() > hello_len + tag_len {
             return Step::Invalid;
         }
-        let Some((theirs, tag)) = self.received.split_at_checked(hello_len) else {
+        let Some((peer_greeting, peer_tag)) = self.received.split_at_checked(hello_len) else {
             return Step::Send(Vec::new());
         };
-        let Some(hello) = theirs.first_chunk().and_then(Hello::parse) else {
+        let Some(hello) = peer_greeting.first_chunk().and_then(Hello::parse) else {
             return Step::Invalid;
         };
 
-        let to = to.to_string();
-        let proof = |secret: &Secret, by_opener: bool, of: &[u8], about: &[u8]| {
-            secret.tag(&[&[u8::from(by_opener)], of, about, to.as_bytes()])
+        let dialed = dialed.to_string();
+        let compute_tag = |secret: &Secret, by_dialer: bool, prover: &[u8], verifier: &[u8]| {
+            secret.tag(&[&[u8::from(by_dialer)], prover, verifier, dialed.as_bytes()])
         };
-        let own = match secrets.first() {
-            Some(secret) if !self.has_proved => proof(secret, opened, &self.sent, theirs).to_vec(),
+        let own_tag = match secrets.first() {
+            Some(secret) if !self.has_proved => {
+                compute_tag(secret, is_dialer, &self.sent, peer_greeting).to_vec()
+            }
             _ => Vec::new(),
         };
         self.has_proved = true;
-        if tag.len() < tag_len {
-            return Step::Send(own);
+        if peer_tag.len() < tag_len {
+            return Step::Send(own_tag);
         }
 
-        let is_member = secrets
-            .iter()
-            .any(|secret| is_equal(&proof(secret, !opened, theirs, &self.sent), tag));
+        let is_member = secrets.iter().any(|secret| {
+            let expected = compute_tag(secret, !is_dialer, peer_greeting, &self.sent);
+            is_equal(&expected, peer_tag)
+        });
         if secrets.is_empty() || is_member {
-            Step::Identified(hello, own)
+            Step::Identified(hello, own_tag)
         } else {
             Step::Invalid
         }

@@ -7,9 +7,9 @@
 //!
 //! # A thread with its own file descriptors
 //! Linux frees a killed process's memory before closing its files, which takes 17 ms for 150 MiB.
-//! But threads exit one by one and only the last frees the memory, so the connections live in the
-//! private descriptor table of an idle thread that exits quickly. This requires the `linux`
-//! datapath, whose waker uses a single known descriptor.
+//! Only the last thread to exit frees the memory, though, so the connections live in the private
+//! descriptor table of an idle thread, which exits sooner. This requires the `linux` datapath,
+//! whose waker uses a single known descriptor.
 
 mod connections;
 mod hello;
@@ -38,7 +38,6 @@ use r2p2_udp::{Clock, Waker};
 /// Further exit reports are dropped, leaving those peers to be detected by their silence.
 const ENDED_QUEUE_MAX: usize = 64;
 
-/// The network thread's handle to the watcher thread.
 pub(super) struct Watch {
     /// Sends the members to watch. Closing it stops the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
@@ -48,17 +47,16 @@ pub(super) struct Watch {
     _thread_wake_up: Arc<UnixStream>,
     ended: Receiver<PeerProcess>,
     counters: Arc<Counters>,
-    /// `None` once joined.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Watch {
-    /// Starts the thread, listening on the local `address`, which peers reach as `own`. Peers must
-    /// prove their membership unless `secrets` is empty.
+    /// Starts the thread, listening on the local `address`, which peers reach as `advertised`.
+    /// Peers must prove their membership unless `secrets` is empty.
     pub(super) fn spawn(
         hello: Hello,
         secrets: Vec<Secret>,
-        own: Address,
+        advertised: Address,
         address: Address,
         clock: Clock,
         waker: Waker,
@@ -68,31 +66,39 @@ impl Watch {
         thread_wake_up.set_nonblocking(true)?;
         let thread_wake_up = Arc::new(thread_wake_up);
 
-        let (members, to_watch) = unbounded();
-        let (report_ended, ended) = bounded(ENDED_QUEUE_MAX);
+        let (members, member_updates) = unbounded();
+        let (exit_sender, ended) = bounded(ENDED_QUEUE_MAX);
         let (started, start_result) = bounded(1);
         let counters = Arc::new(Counters::default());
 
-        let wake_up_there = Arc::clone(&thread_wake_up);
-        let counts = Arc::clone(&counters);
+        let watcher_wake_up = Arc::clone(&thread_wake_up);
+        let watcher_counters = Arc::clone(&counters);
         let work = move || {
             minimize_wake_latency(realtime);
             if let Some(event) = waker.descriptor() {
                 // SAFETY: this thread uses only these two descriptors and those that it opens, and
                 // never logs.
-                unsafe { unshare_descriptors(&[wake_up_there.as_fd(), event]) };
+                unsafe { unshare_descriptors(&[watcher_wake_up.as_fd(), event]) };
             }
 
             let report = |ended: PeerProcess| {
-                counts.ended.fetch_add(1, Ordering::Relaxed);
-                _ = report_ended.try_send(ended);
+                watcher_counters.ended.fetch_add(1, Ordering::Relaxed);
+                _ = exit_sender.try_send(ended);
                 waker.wake();
             };
             // Without polling, exits can be detected only by silence.
-            match Connections::new(hello, secrets, own, address, clock, &wake_up_there, &counts) {
+            match Connections::new(
+                hello,
+                secrets,
+                advertised,
+                address,
+                clock,
+                &watcher_wake_up,
+                &watcher_counters,
+            ) {
                 Ok(connections) => {
                     _ = started.send(connections.listen_error());
-                    connections.watch(&to_watch, report);
+                    connections.watch(&member_updates, report);
                 }
                 Err(error) => _ = started.send(Some(error.to_string())),
             }
@@ -123,13 +129,13 @@ impl Watch {
     }
 
     pub(super) fn set_members(&mut self, members: &Membership) {
-        let all = members
+        let addresses = members
             .members
             .iter()
             .map(|(id, member)| (*id, member.addresses.peers))
             .collect();
         if let Some(members) = &self.members {
-            _ = members.send(all);
+            _ = members.send(addresses);
             self.wake();
         }
     }

@@ -23,34 +23,30 @@ use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
 
-/// Operations per batch. The apply thread prefetches keys one batch at a time.
+/// Operations per batch. Keys are prefetched one batch at a time.
 pub(super) const BATCH_MAX: usize = 64;
 
 /// How long a pipelined service may delay publishing progress while no reply is pending. Publishing
 /// can wake the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
-/// Yields before sleeping, which avoids most wakeups under load.
+/// How often to yield before sleeping, which avoids most wakeups under load.
 const YIELDS: usize = 6;
 
 pub(super) enum Item {
     /// A batch of jobs, and the congestion mark for their replies.
     Work(Vec<Job>, Mark),
-    /// A request for a [`Report`].
     Report,
 }
 
-/// State shared with the network thread.
 pub(super) struct Shared {
     /// The network thread only uses `try_lock`, so it never blocks. If that fails, the apply thread
     /// notifies it again after unlocking.
     pub(super) progress: Mutex<Option<PendingProgress>>,
     pub(super) network: WakeFlag,
     pub(super) stop: AtomicBool,
-    /// Set when the apply thread exits for any reason.
     pub(super) ended: AtomicBool,
 }
 
-/// Progress that the network thread hasn't taken yet.
 pub(super) struct PendingProgress {
     pub(super) progress: Progress,
     is_urgent: bool,
@@ -91,11 +87,10 @@ pub(super) struct ApplyThread {
     on_panic: OnPanic,
     recorder: Recorder,
     workers: Workers,
-    /// Rings when a worker finishes a job.
+    /// Signals that a worker has finished a job.
     bell: Receiver<()>,
     batch: TransmitBatch,
     last_flush: Instant,
-    /// Work was executed since the last flush.
     is_unflushed: bool,
     published_report: ApplyReport,
     published_halt: Option<Halt>,
@@ -103,7 +98,7 @@ pub(super) struct ApplyThread {
 }
 
 impl ApplyThread {
-    pub(super) fn new(setup: Setup, answers: ReplySender, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(setup: Setup, replies: ReplySender, shared: Arc<Shared>) -> Self {
         let Setup {
             applier,
             snapshot_store,
@@ -116,7 +111,7 @@ impl ApplyThread {
         } = setup;
         let batch = TransmitBatch::new();
         let last_flush = clock.now();
-        let (ring, bell) = bounded(1);
+        let (worker_done_sender, worker_done) = bounded(1);
 
         Self {
             workers: Workers::new(
@@ -124,13 +119,13 @@ impl ApplyThread {
                 on_panic,
                 clock,
                 applier.workers(),
-                Arc::new(move || _ = ring.try_send(())),
+                Arc::new(move || _ = worker_done_sender.try_send(())),
             ),
-            bell,
+            bell: worker_done,
             applier,
             snapshot_store,
             local,
-            answers,
+            answers: replies,
             clock,
             waker,
             shared,
@@ -145,6 +140,7 @@ impl ApplyThread {
         }
     }
 
+    /// Handles items from the network thread until the node stops or execution fails.
     pub(super) fn run(
         mut self,
         items: &Receiver<Item>,
@@ -156,9 +152,9 @@ impl ApplyThread {
             waker: self.waker.clone(),
         };
 
-        let mut taken = None;
+        let mut lookahead = None;
         loop {
-            let mut next = match taken.take() {
+            let mut next = match lookahead.take() {
                 Some(item) => Ok(item),
                 None => items.try_recv(),
             };
@@ -179,16 +175,18 @@ impl ApplyThread {
                 Item::Work(batch, load) => {
                     self.load = load;
                     let mut batch = VecDeque::from(batch);
-                    // Disk reads are only concurrent within a batch, so merge small batches.
+                    // Disk reads are only concurrent within a batch, so merge small batches. Any
+                    // other item waits in `lookahead` for the next iteration.
                     while self.applier.is_cold() && batch.len() < BATCH_MAX {
-                        taken = items.try_recv().ok();
+                        lookahead = items.try_recv().ok();
                         let is_work = |item: &mut Item| matches!(item, Item::Work(..));
-                        let Some(Item::Work(mut more, load)) = taken.take_if(is_work) else {
+                        let Some(Item::Work(mut next_batch, load)) = lookahead.take_if(is_work)
+                        else {
                             break;
                         };
                         self.load = load;
-                        batch.extend(more.drain(..));
-                        let _ = returner.give(more);
+                        batch.extend(next_batch.drain(..));
+                        let _ = returner.give(next_batch);
                     }
 
                     if !self.execute_batch(&mut batch)? {
@@ -217,9 +215,9 @@ impl ApplyThread {
                 return Ok(false);
             }
 
-            let works = batch.iter().map(|job| &job.work);
-            self.applier.look_ahead(works.clone());
-            match self.applier.route(works) {
+            let queued_work = batch.iter().map(|job| &job.work);
+            self.applier.look_ahead(queued_work.clone());
+            match self.applier.route(queued_work) {
                 Route::Now => {
                     if !self.execute(batch)? {
                         return Ok(false);
@@ -242,12 +240,13 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Blocks for the next item. Returns `Empty` if a worker rang the bell instead.
+    /// Waits for the next item by polling, yielding and finally blocking. Returns `Empty` if a
+    /// worker finishes first.
     fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
-        let is_quiet = || self.bell.is_empty() && items.is_empty();
+        let has_no_input = || self.bell.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
             let mut may_poll = polling(self.clock, self.applier.workers());
-            while is_quiet() && may_poll() {}
+            while has_no_input() && may_poll() {}
         }
 
         // A pipelined service runs in another process, which needs the CPU.
@@ -257,7 +256,7 @@ impl ApplyThread {
             YIELDS
         };
         for _ in 0..yields {
-            if !is_quiet() {
+            if !has_no_input() {
                 break;
             }
             std::thread::yield_now();
@@ -271,11 +270,13 @@ impl ApplyThread {
 
     /// Advances the scheduled requests by one step, and returns whether anything happened.
     fn advance_workers(&mut self) -> Result<bool, RunError> {
-        if self.applier.is_idle()
-            || !self
-                .workers
-                .advance(&mut self.applier, &mut self.batch, &mut self.recorder)?
-        {
+        if self.applier.is_idle() {
+            return Ok(false);
+        }
+        let has_advanced =
+            self.workers
+                .advance(&mut self.applier, &mut self.batch, &mut self.recorder)?;
+        if !has_advanced {
             return Ok(false);
         }
 
@@ -306,8 +307,8 @@ impl ApplyThread {
             }
             &Work::Install(info) => {
                 jobs.pop_front();
-                // No reply means that the node is stopping, or that the store failed and reports it
-                // itself.
+                // The channel closes without a snapshot if the node is stopping or the store has
+                // failed. The snapshot thread reports the failure.
                 let Ok(opened) = self.snapshot_store.open(info).recv() else {
                     return Ok(false);
                 };
@@ -330,10 +331,14 @@ impl ApplyThread {
         let now = self.clock.now();
         self.recorder.executed(now, stage_times);
 
-        let is_lazy = self.applier.has_pipeline()
+        let can_delay_flush = self.applier.has_pipeline()
             && self.batch.is_empty()
             && !self.applier.has_waiting_replies();
-        let interval = if is_lazy { PUBLISH_AFTER } else { slice };
+        let interval = if can_delay_flush {
+            PUBLISH_AFTER
+        } else {
+            slice
+        };
         if now >= self.last_flush + interval {
             self.flush()?;
         }
@@ -369,27 +374,31 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Wakes the network thread only if the progress is urgent or awaited.
+    /// Makes the applier's progress available to the network thread, and wakes that thread only if
+    /// the progress is urgent or awaited.
     fn publish(&mut self, now: Instant) {
-        let mut new = Progress::of(&mut self.applier, now);
-        let apply_report = std::mem::replace(&mut self.published_report, new.apply_report);
-        let halt = std::mem::replace(&mut self.published_halt, new.halt);
-        let mut is_urgent = new.digest.is_some()
-            || new.halt != halt
-            || new.apply_report.is_urgent_after(&apply_report);
-        is_urgent |= new.reads.as_ref().is_some_and(ExecutedReads::is_urgent);
+        let mut progress = Progress::of(&mut self.applier, now);
+        let previous_report = std::mem::replace(&mut self.published_report, progress.apply_report);
+        let previous_halt = std::mem::replace(&mut self.published_halt, progress.halt);
+        let mut is_urgent = progress.digest.is_some()
+            || progress.halt != previous_halt
+            || progress.apply_report.is_urgent_after(&previous_report);
+        is_urgent |= progress
+            .reads
+            .as_ref()
+            .is_some_and(ExecutedReads::is_urgent);
 
         let mut slot = self
             .shared
             .progress
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if let Some(old) = slot.take() {
-            new.absorb(old.progress);
-            is_urgent |= old.is_urgent;
+        if let Some(pending) = slot.take() {
+            progress.absorb(pending.progress);
+            is_urgent |= pending.is_urgent;
         }
         *slot = Some(PendingProgress {
-            progress: new,
+            progress,
             is_urgent,
         });
         drop(slot);

@@ -13,9 +13,7 @@ use r2p2::Instant;
 
 /// A batch is released after this time, or when it reaches either limit below.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Counts each operation of a bundle.
 const ENTRIES_MAX: usize = 32;
-/// Counts only writes.
 const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -35,6 +33,8 @@ impl Deferral {
         }
     }
 
+    /// Counts `work` towards the limits if another node replies to it, and otherwise ends the
+    /// deferral.
     pub(super) fn add(&mut self, work: &Work, me: NodeId) {
         match work {
             Work::Apply(committed)

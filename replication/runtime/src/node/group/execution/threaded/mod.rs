@@ -27,7 +27,6 @@ use crate::node::process::ReplySender;
 /// Channel capacity, in batches. Any more work stays in the backlog.
 const BATCHES_MAX: usize = 64;
 
-/// The network thread's handle to the apply thread.
 pub(in crate::node::group) struct Threaded {
     backlog: Backlog,
     /// The last send found the channel full, so the apply thread must wake us when it progresses.
@@ -41,11 +40,9 @@ pub(in crate::node::group) struct Threaded {
     returns: Returns<Vec<Job>>,
     shared: Arc<Shared>,
     node: NodeId,
-    /// `None` once joined.
     thread: Option<JoinHandle<Result<(), RunError>>>,
 }
 
-/// State of the request for the apply thread's [`Report`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,
@@ -55,7 +52,7 @@ enum ReportRequest {
 }
 
 impl Threaded {
-    pub(in crate::node::group) fn spawn(setup: Setup, answers: ReplySender) -> io::Result<Self> {
+    pub(in crate::node::group) fn spawn(setup: Setup, replies: ReplySender) -> io::Result<Self> {
         let Setup {
             ref applier,
             clock,
@@ -71,15 +68,11 @@ impl Threaded {
         let shared = Arc::new(Shared::new());
 
         let has_pipeline = applier.has_pipeline();
-        let apply = ApplyThread::new(setup, answers, Arc::clone(&shared));
+        let apply = ApplyThread::new(setup, replies, Arc::clone(&shared));
         let thread = crate::node::service_thread(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
 
-        let deferral = if has_pipeline {
-            Some(Deferral::new(clock.now()))
-        } else {
-            None
-        };
+        let deferral = has_pipeline.then(|| Deferral::new(clock.now()));
         Ok(Self {
             backlog: Backlog::default(),
             is_full: false,
@@ -95,7 +88,7 @@ impl Threaded {
         })
     }
 
-    /// Hands the item back if the channel is full.
+    /// Sends `item` to the apply thread without blocking, or hands it back if the channel is full.
     fn send(&mut self, item: Item) -> Result<(), Item> {
         // A disconnected channel means that the thread has exited, which `advance` reports.
         let Some(to_apply) = &self.to_apply else {
@@ -132,6 +125,7 @@ impl Execution for Threaded {
         self.backlog.push(job);
     }
 
+    /// Sends the backlog to the apply thread in batches, until the channel is full.
     fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
         if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
             self.report = ReportRequest::Sent;
@@ -187,8 +181,10 @@ impl Execution for Threaded {
             .is_none_or(|deferral| !deferral.holds(self.clock.now()))
     }
 
-    fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool {
-        self.shared.network.prepare_sleep(self.is_full || awaits())
+    fn may_sleep(&self, awaits_progress: &dyn Fn() -> bool) -> bool {
+        self.shared
+            .network
+            .prepare_sleep(self.is_full || awaits_progress())
     }
 
     fn resume(&self) {
