@@ -1,5 +1,3 @@
-//! Shared state that a part borrows while handling an input.
-
 use r2p2::Instant;
 
 use crate::consensus::Consensus;
@@ -23,7 +21,6 @@ impl<'a> Context<'a> {
         self.out.counters_mut()
     }
 
-    /// Sends `message` in the current term.
     pub(crate) fn send(&mut self, to: NodeId, message: &Message) {
         self.out.send(to, self.raft.term(), message);
     }

@@ -148,7 +148,7 @@ pub use snapshots::{
     Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot,
 };
 
-/// A request that waited this long in the socket may have been ordered and executed already.
+/// If a request waited this long in the socket, the group may already have executed it.
 const STALE_AFTER: Duration = Duration::from_millis(20);
 
 /// A member of a replication group.
@@ -159,7 +159,6 @@ pub struct Node {
     parts: Parts,
 }
 
-/// Selects the handlers for a node's inputs.
 enum State {
     /// A single server without a log. Never changes to another state.
     Unreplicated,
@@ -168,7 +167,6 @@ enum State {
     Running,
 }
 
-/// Construction and polling.
 impl Node {
     /// Creates a node with an empty log.
     ///
@@ -216,14 +214,17 @@ impl Node {
         restoration.read(now, wal)?;
 
         let is_complete = restoration.needed().is_none();
-        let (restored, state) = if !is_complete {
+        let (restored, state) = if is_complete {
+            let (restored, _) = restoration.finish();
+            if config.mode == Mode::Unreplicated {
+                (restored, State::Unreplicated)
+            } else {
+                (restored, State::Running)
+            }
+        } else {
             let interim = restoration.interim();
             let repair = Repair::new(config, restoration, &mut out)?;
             (interim, State::Repairing(Box::new(repair)))
-        } else if config.mode == Mode::Unreplicated {
-            (restoration.finish().0, State::Unreplicated)
-        } else {
-            (restoration.finish().0, State::Running)
         };
 
         Ok(Self {
@@ -242,7 +243,8 @@ impl Node {
                 return Output::Timeout(Instant::FAR_FUTURE, "stopped");
             }
 
-            if !mem::take(&mut self.parts.has_work) {
+            let has_work = mem::take(&mut self.parts.has_work);
+            if !has_work {
                 let Deadline { at, reason } = self.deadline();
                 return Output::Timeout(at, reason);
             }
@@ -275,7 +277,6 @@ impl Node {
         !self.is_stopped()
     }
 
-    /// Processes all inputs since the last call as one batch.
     fn process_batch(&mut self, now: Instant) {
         let parts = &mut self.parts;
         parts.now = now;
@@ -298,6 +299,7 @@ impl Node {
         if parts.local_reads.is_active() && !parts.out.is_stopped() {
             parts.advance_local_reads();
         }
+        // The fast path can't change this deadline, so it is cached while the node is steady.
         if became_steady && !parts.has_work {
             self.parts.steady = Some(self.slow_path_deadline());
         }
@@ -340,7 +342,6 @@ impl Node {
     }
 }
 
-/// Network input.
 impl Node {
     /// Handles a datagram from a client socket.
     ///
@@ -361,12 +362,13 @@ impl Node {
             self.parts.follower.mark_lagging(now);
         }
         self.parts.has_work = true;
-        // A follower may leave multicast requests in the socket until an Append arrives
-        // (`can_bodies_wait`), so their delay doesn't indicate load.
-        let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
+
+        // A follower may leave multicast requests unread until an Append arrives (see
+        // `can_bodies_wait`), so their delay doesn't indicate load.
+        let indicates_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
         self.parts
             .load
-            .record_socket_wait(now, now.since(arrived), is_load);
+            .record_socket_wait(now, now.since(arrived), indicates_load);
 
         let parts = &mut self.parts;
         let mut incoming = parts.intake.handle_packet(
@@ -386,12 +388,13 @@ impl Node {
             // A repairing node serves only admin requests, which the intake has already passed on.
             (Some(_), State::Repairing(_)) | (None, _) => false,
         };
+
         if let Some(misdirected) = parts.intake.flush(&mut parts.out) {
             parts.peers.report_misdirected(misdirected);
         }
 
-        let is_for_all = via == Via::Group || parts.config.unicast;
-        if is_for_all && (is_new || Intake::is_part_for_log(packet)) {
+        let is_sent_to_all_nodes = via == Via::Group || parts.config.unicast;
+        if is_sent_to_all_nodes && (is_new || Intake::is_part_for_log(packet)) {
             parts.out.counters_mut().client_packets_for_all += 1;
             if let Some(leader) = &mut parts.leader {
                 leader.record_client_packet();
@@ -466,7 +469,11 @@ impl Node {
         }
 
         let parts = &mut self.parts;
-        if parts.peers.accepts_exit(member, boot_id, &mut parts.out) && self.accept_input(now) {
+        if !parts.peers.accepts_exit(member, boot_id, &mut parts.out) {
+            return;
+        }
+
+        if self.accept_input(now) {
             elections::handle_exit(&mut self.parts, member);
         }
     }
@@ -501,7 +508,6 @@ impl Node {
     }
 }
 
-/// Elections and shutdown.
 impl Node {
     /// Starts an election immediately. Intended for tests and benchmarks.
     pub fn campaign(&mut self, now: Instant) {
@@ -518,10 +524,10 @@ impl Node {
     /// Returns `true` once the hash is stored, or if it can't be. Retry for a short while, draining
     /// the outputs after each call, and then call [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
-        if !self.parts.config.durable
-            || self.repair().is_some()
-            || !self.accept_input(self.parts.now)
-        {
+        if !self.parts.config.durable || self.repair().is_some() {
+            return true;
+        }
+        if !self.accept_input(self.parts.now) {
             return true;
         }
 
@@ -543,17 +549,16 @@ impl Node {
             .forwarders()
             .leave_routers(&mut self.parts.out);
 
-        let Some(to) = self.changes(now).successor() else {
+        let Some(successor) = self.changes(now).successor() else {
             return false;
         };
 
         let node = self.me().node();
-        tracing::info!(%node, to = %to.node(), "stopping; transferring leadership");
-        self.apply_change(Change::Transfer(to)).is_ok()
+        tracing::info!(%node, to = %successor.node(), "stopping; transferring leadership");
+        self.apply_change(Change::Transfer(successor)).is_ok()
     }
 }
 
-/// Completions.
 impl Node {
     /// Records that all batches up to `number` are persisted. See [`crate::storage`].
     pub fn handle_persisted(&mut self, now: Instant, number: u64) {
@@ -576,31 +581,36 @@ impl Node {
         self.handle_applied_at(now, now, index);
     }
 
-    /// Like [`Self::handle_applied`], for a [deferred](Self::awaits_applied) report of progress
-    /// made at time `at`.
-    pub fn handle_applied_at(&mut self, now: Instant, at: Instant, index: LogIndex) {
+    /// Like [`Self::handle_applied`], but for progress made at `applied_at` and [reported
+    /// later](Self::awaits_applied).
+    pub fn handle_applied_at(&mut self, now: Instant, applied_at: Instant, index: LogIndex) {
         if index <= self.applied() || !self.accept_routine_input(now) {
             return;
         }
 
-        self.parts.load.record_applied(at, index);
+        self.parts.load.record_applied(applied_at, index);
         match self.state {
-            State::Running => replication::handle_applied(&mut self.parts, at, index),
+            State::Running => replication::handle_applied(&mut self.parts, applied_at, index),
             State::Unreplicated | State::Repairing(_) => {
-                _ = self.parts.execution.handle_applied(at, index)
+                _ = self.parts.execution.handle_applied(applied_at, index)
             }
         }
     }
 
     /// Handles the result of
     /// [`Applier::take_executed_reads`](crate::applier::Applier::take_executed_reads), whose
-    /// replies were sent at time `at`.
+    /// replies were sent at `sent_at`.
     ///
     /// The call may be deferred until the next input unless the result [is
     /// urgent](ExecutedReads::is_urgent).
-    pub fn handle_executed_reads(&mut self, now: Instant, at: Instant, executed: ExecutedReads) {
+    pub fn handle_executed_reads(
+        &mut self,
+        now: Instant,
+        sent_at: Instant,
+        executed: ExecutedReads,
+    ) {
         if self.accept_routine_input(now) {
-            direct_reads::handle_executed(&mut self.parts, at, executed);
+            direct_reads::handle_executed(&mut self.parts, sent_at, executed);
         }
     }
 
@@ -611,7 +621,7 @@ impl Node {
     /// [urgent](ApplyReport::is_urgent_after) report.
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none()
-            || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
+            || (matches!(self.state, State::Running) && replication::awaits_applied(&self.parts))
     }
 
     /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report),
@@ -636,7 +646,8 @@ impl Node {
     /// (docs/internals/protocol/divergence.md#panics).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         let parts = &mut self.parts;
-        if !parts.execution.handle_halted(halt, &mut parts.out) {
+        let has_changed = parts.execution.handle_halted(halt, &mut parts.out);
+        if !has_changed {
             return;
         }
 
@@ -702,10 +713,10 @@ impl Node {
             Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
                 commands::read_entries(&mut self.parts, query)
             }
-            Ok(AdminMessage::Command(command, seen)) => {
+            Ok(AdminMessage::Command(command, precondition)) => {
                 let result = self
                     .changes(now)
-                    .command(&command, seen)
+                    .command(&command, precondition)
                     .and_then(|change| self.apply_change(change));
                 let reply = self.changes(now).reply(result);
                 let node = self.me().node();
@@ -878,7 +889,6 @@ impl Node {
     }
 }
 
-/// Updates about the machine and the network.
 impl Node {
     /// Reports the wall clock time. Call this at least once per second.
     ///
@@ -960,7 +970,6 @@ impl Node {
     }
 }
 
-/// Introspection.
 impl Node {
     /// Returns this node's member id.
     pub fn me(&self) -> MemberId {

@@ -1,5 +1,3 @@
-//! The parts of a node, and the propagation of Raft's output to them.
-
 use std::sync::Arc;
 
 use r2p2::Instant;
@@ -48,7 +46,6 @@ pub(super) struct Parts {
     pub(super) has_work: bool,
     /// `Some` while the node is on the fast path, caching the earliest slow-path timer.
     pub(super) steady: Option<Deadline>,
-    /// `false` while the node is repairing its storage.
     is_log_complete: bool,
     pub(super) follower: Follower,
     pub(super) time: Timekeeper,
@@ -71,7 +68,8 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// If the log is incomplete, nothing is executed until [`Self::resume`].
+    /// Builds the parts from the restored state. If the log is incomplete, nothing is executed
+    /// until [`Self::resume`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -156,6 +154,7 @@ impl Parts {
         self.init(stored, wal);
     }
 
+    /// Loads the stored snapshot, state hashes, settings and membership into the parts.
     fn init(&mut self, stored: Stored, wal: WalTracker) {
         if let Some((info, _)) = &stored.snapshot
             && stored.log.is_replaced_by((info.index, info.term))
@@ -190,14 +189,13 @@ impl Parts {
         self.replica.raft()
     }
 
-    /// Schedules a slow-path pass. Call this after any input that may cause unusual work or set a
-    /// timer.
+    /// Makes the next poll take the slow path. Call this after any input that may set a timer or
+    /// cause non-routine work.
     pub(super) fn leave_fast_path(&mut self) {
         self.has_work = true;
         self.steady = None;
     }
 
-    /// Steps Raft and processes its output.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
         verify!(
             self.is_log_complete,
@@ -242,6 +240,7 @@ impl Parts {
         }
     }
 
+    /// Passes a message that Raft wants to send to the role that builds it.
     #[inline]
     fn handle_duty(&mut self, duty: Duty) {
         match (duty, &mut self.leader) {
@@ -265,7 +264,7 @@ impl Parts {
         }
     }
 
-    /// Propagates changes of settings, role or membership to the other parts.
+    /// Tells the other parts about changes of settings, role or membership.
     fn propagate_changes(&mut self) {
         if self.steady.is_some() {
             self.leave_fast_path();
@@ -308,7 +307,8 @@ impl Parts {
 
         if raft.is_leader() {
             self.follower.drop_pending();
-            self.bodies.expire(now, true, &mut self.out);
+            let is_leader = true;
+            self.bodies.expire(now, is_leader, &mut self.out);
             let time = self.time.become_leader(now, raft.log(), applied);
             let leader = self.leader.insert(Leader::new(
                 now,
@@ -341,9 +341,11 @@ impl Parts {
         }
     }
 
+    /// Updates the peers, the leader, and the gateways and routers after a membership change.
     fn follow_membership(&mut self) {
         self.intake.forwarders_mut().announce_now(self.now);
-        if !self.peers.follow_membership(context!(self)) {
+        let has_changed = self.peers.follow_membership(context!(self));
+        if !has_changed {
             return;
         }
 
@@ -356,8 +358,8 @@ impl Parts {
 
     /// Whether this node acknowledges the first packet of a sessionless multi-packet request.
     ///
-    /// Exactly one node must, so it falls to a leader that has recently heard from a quorum
-    /// (docs/internals/protocol/wire.md#multi-packet-messages).
+    /// Exactly one node must send that acknowledgement, so only a leader that has recently heard
+    /// from a quorum does (docs/internals/protocol/wire.md#multi-packet-messages).
     pub(super) fn acknowledges_handshakes(&self) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
@@ -403,7 +405,6 @@ impl Parts {
         }
     }
 
-    /// Returns the earlier of `deadline` and the next local read timeout.
     pub(super) fn with_local_reads(&self, deadline: Deadline) -> Deadline {
         deadline.or(self.local_reads.next_deadline(), "time out a local read")
     }
@@ -418,7 +419,6 @@ impl Parts {
 }
 
 impl Parts {
-    /// Returns the view that decides on membership, settings and leadership changes.
     pub(super) fn changes(&self) -> Changes<'_> {
         Changes {
             now: self.now,
@@ -472,7 +472,6 @@ impl Parts {
         }
     }
 
-    /// See [`Node::queues`](super::Node::queues).
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
         [
             self.replica.queue(),

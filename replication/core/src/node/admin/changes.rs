@@ -1,14 +1,9 @@
-//! Validates changes to the membership, settings and leadership, whether requested by an operator
-//! or initiated by the leader.
+//! Decides on changes to the membership, settings and leadership, and returns each as a [`Change`]
+//! for the node to carry out.
 //!
-//! Each decision is returned as a [`Change`] for the node to carry out. [`crate::membership`]
-//! computes the next membership; this module decides when to propose it.
-//!
-//! Settings are stored in [`Settings`](crate::log::entry::EntryKind::Settings) entries, so all
-//! replicas switch at the same index. A cluster's first leader generates the cluster id and
-//! proposes its own configured settings and service version. Later leaders raise the version once
-//! every member reports the same build, unless an operator holds the upgrade. The version never
-//! decreases, and a node stops rather than execute an entry with an incompatible one.
+//! Settings are stored in the log, so all replicas switch at the same index. A cluster's first
+//! leader proposes its own settings, and later leaders raise the service version once every member
+//! reports the same build. The version never decreases.
 //!
 //! See docs/internals/protocol/membership.md#membership and
 //! docs/internals/protocol/upgrades.md#settings.
@@ -44,10 +39,8 @@ use crate::node::snapshots::Snapshots;
 /// leaders.
 const RECOVERY_TERMS: u64 = 1 << 20;
 
-/// A learner that is promoted once it has caught up.
 const WANTS_VOTE: MemberRole = MemberRole::Learner { promote: true };
 
-/// An action for the node to carry out.
 #[derive(Debug)]
 pub(crate) enum Change {
     /// The requested state is already reached, or the change is in progress.
@@ -61,7 +54,6 @@ pub(crate) enum Change {
     StepDown(Option<MemberId>),
     /// Append this single-member membership and continue alone.
     Recover(LogRecord),
-    /// Accept a large jump in wall-clock time.
     AcceptTime,
     /// Resolve a divergence in favor of the leader's state.
     AcceptState,
@@ -71,7 +63,6 @@ pub(crate) enum Change {
     Snapshot(LogIndex),
 }
 
-/// The node state needed to decide on a [`Change`].
 pub(crate) struct Changes<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a NodeConfig,
@@ -84,36 +75,39 @@ pub(crate) struct Changes<'a> {
 
 /// Operator commands. See docs/internals/protocol/membership.md#clients-and-a-group-that-changes.
 impl Changes<'_> {
-    /// Decides how to carry out `command`, whose sender last read the state `seen`.
+    /// Decides how to carry out `command`, provided that the cluster still matches `precondition`.
     ///
-    /// A command that has already taken effect is accepted regardless of `seen`, because it may be
-    /// a retransmission.
+    /// A command that has already taken effect is always accepted, because it may be a
+    /// retransmission.
     pub(crate) fn command(
         &self,
         command: &AdminCommand,
-        seen: Precondition,
+        precondition: Precondition,
     ) -> Result<Change, CommandError> {
-        let change = self.required_change(command, seen)?;
+        let change = self.required_change(command, precondition)?;
         let has_effect = !matches!(change, Change::None | Change::Admitted(_));
         if has_effect && command.has_precondition() && !mutated!(PreconditionIgnored) {
-            self.check_precondition(seen)?;
+            self.check_precondition(precondition)?;
         }
         Ok(change)
     }
 
-    fn check_precondition(&self, seen: Precondition) -> Result<(), CommandError> {
+    fn check_precondition(&self, precondition: Precondition) -> Result<(), CommandError> {
         if guard!(
             "command-for-other-cluster",
-            seen.cluster() != self.peers.cluster()
+            precondition.cluster() != self.peers.cluster()
         ) {
             return Err(CommandError::Outdated("the cluster id"));
         }
-        if guard!("command-of-other-term", seen.term() != self.raft().term()) {
+        if guard!(
+            "command-of-other-term",
+            precondition.term() != self.raft().term()
+        ) {
             return Err(CommandError::Outdated("the term"));
         }
         if guard!(
             "command-before-config-change",
-            seen.config_index() != self.raft().log().config_index()
+            precondition.config_index() != self.raft().log().config_index()
         ) {
             return Err(CommandError::Outdated("the membership or a setting"));
         }
@@ -121,10 +115,11 @@ impl Changes<'_> {
         Ok(())
     }
 
+    /// Returns the change that `command` calls for, or [`Change::None`] if there is nothing to do.
     fn required_change(
         &self,
         command: &AdminCommand,
-        seen: Precondition,
+        precondition: Precondition,
     ) -> Result<Change, CommandError> {
         let raft = self.raft();
         let leader = raft.leader().map(|leader| u32::from(leader.node()));
@@ -181,7 +176,8 @@ impl Changes<'_> {
             }
             AdminCommand::Recover(_) => {
                 // A freshly recovered node isn't elected until its new term is persisted.
-                let has_new_cluster = raft.is_leader() || seen.cluster() != self.peers.cluster();
+                let has_new_cluster =
+                    raft.is_leader() || precondition.cluster() != self.peers.cluster();
                 let is_alone = raft.membership().members.len() == 1;
                 if is_alone && has_new_cluster {
                     Ok(Change::None)
@@ -190,12 +186,13 @@ impl Changes<'_> {
                 }
             }
             AdminCommand::Snapshot(0) => self.snapshot(LogIndex::MAX),
-            AdminCommand::Snapshot(enough) => self.snapshot(enough),
+            AdminCommand::Snapshot(min_index) => self.snapshot(min_index),
             AdminCommand::Chunk(_) | AdminCommand::Entries(_) => Ok(Change::None),
         }
     }
 
-    fn snapshot(&self, enough: LogIndex) -> Result<Change, CommandError> {
+    /// Requests a snapshot that covers `min_index`, or explains why this node can't take one.
+    fn snapshot(&self, min_index: LogIndex) -> Result<Change, CommandError> {
         let divergence = self.execution.divergence();
         let missing = self.snapshots.missing_to_serve();
 
@@ -226,7 +223,7 @@ impl Changes<'_> {
             return Err(CommandError::refused(RefusalReason::Conflict, why));
         }
 
-        Ok(Change::Snapshot(enough))
+        Ok(Change::Snapshot(min_index))
     }
 
     pub(crate) fn reply(&self, result: Result<Option<MemberId>, CommandError>) -> AdminReply {
@@ -250,6 +247,7 @@ impl Changes<'_> {
             .membership()
             .get(leader)
             .or_else(|| self.raft().committed_membership().get(leader))?;
+
         Some(LeaderHint {
             node: leader.node(),
             requests: member.addresses.requests,
@@ -281,7 +279,7 @@ impl Changes<'_> {
             node,
             addresses,
             boot_id,
-            after,
+            after: last_incarnation,
             learner,
             join,
             ..
@@ -292,30 +290,29 @@ impl Changes<'_> {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
-            if boot_id != UNCLAIMED
-                && guard!(
-                    "join-after-removal",
-                    latest.removed.get(&node) > Some(&after)
-                )
-            {
+            let was_removed_since = latest.removed.get(&node) > Some(&last_incarnation);
+            if boot_id != UNCLAIMED && guard!("join-after-removal", was_removed_since) {
                 return Err(ChangeError::Outdated(node).into());
             }
 
-            let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
+            let (id, next) = latest.with_learner(node, addresses, !learner, last_incarnation)?;
             return self.membership(&next.claimed_by(id, boot_id));
         };
 
-        let owner = latest.boot_ids.get(&id).copied();
+        let member_boot_id = latest.boot_ids.get(&id).copied();
         if boot_id == UNCLAIMED && member.addresses != addresses {
             Err(ChangeError::AlreadyMember(id).into())
-        } else if boot_id == UNCLAIMED || owner == Some(boot_id) {
+        } else if boot_id == UNCLAIMED || member_boot_id == Some(boot_id) {
             match self.raft().committed_membership().get(id) {
                 Some(_) => Ok(Change::Admitted(id)),
                 None => Ok(Change::None),
             }
-        } else if guard!("join-over-later-incarnation", id.incarnation() > after) {
+        } else if guard!(
+            "join-over-later-incarnation",
+            id.incarnation() > last_incarnation
+        ) {
             Err(ChangeError::Outdated(node).into())
-        } else if owner == Some(UNCLAIMED) {
+        } else if member_boot_id == Some(UNCLAIMED) {
             // No process has used this identity yet, so there are no promises to break.
             let next = latest
                 .with_addresses(&[(id, addresses)])?
@@ -327,13 +324,12 @@ impl Changes<'_> {
         }
     }
 
-    /// Checks that `applicant` may replace the existing member `id`.
     fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
-        let located = self.peers.located(self.raft().membership());
-        let member = located.get(id).ok_or(ChangeError::Unknown(id.node()))?;
+        let membership = self.peers.located(self.raft().membership());
+        let member = membership.get(id).ok_or(ChangeError::Unknown(id.node()))?;
         let address = member.addresses.peers;
         let has_same_name =
-            applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
+            applicant.name.is_some() && membership.names.get(&id) == applicant.name.as_ref();
         let may_be_running =
             id == self.config.me || self.require_leader()?.followers().may_run(self.now, id);
 
@@ -357,8 +353,7 @@ impl Changes<'_> {
         }
     }
 
-    /// Makes this node the only member after the majority was lost. Fails if there is a known
-    /// leader.
+    /// Makes this node the only member after the majority was lost.
     pub(crate) fn recover(&self) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -371,12 +366,12 @@ impl Changes<'_> {
         }
 
         let me = self.config.me;
-        let alone = self
+        let membership = self
             .raft()
             .membership()
             .alone(me, self.peers.heard())
             .ok_or(ChangeError::Unknown(me.node()))?;
-        let body = Bytes::from(alone.emit());
+        let body = Bytes::from(membership.emit());
         let log = self.raft().log();
         let entry = Entry::membership(body.len(), log.time_at(log.last()));
 
@@ -388,7 +383,6 @@ impl Changes<'_> {
         }))
     }
 
-    /// Transfers leadership to the voter `to`, or by default to the [successor](Self::successor).
     pub(crate) fn transfer(&self, to: Option<NodeId>) -> Result<Change, CommandError> {
         self.require_leader()?;
         let Some(to) = to else {
@@ -411,7 +405,7 @@ impl Changes<'_> {
         self.leader?.followers().successor(self.now, self.raft())
     }
 
-    /// Whether no membership change has steps left.
+    /// Whether there is neither a joint change to complete nor a learner to promote.
     pub(crate) fn is_idle(&self) -> bool {
         let membership = self.raft().membership();
         !membership.is_joint()
@@ -442,26 +436,28 @@ impl Changes<'_> {
 
         let followers = self.leader?.followers();
         let last = self.raft().log().last();
-        let mut learners = membership
+        let (caught_up, _) = membership
             .members
             .iter()
-            .filter(|(_, member)| member.role == WANTS_VOTE);
-        let (ready, _) = learners.find(|(id, _)| followers.has_caught_up(self.now, **id, last))?;
-        self.membership(&membership.promoting(*ready).ok()?).ok()
+            .filter(|(_, member)| member.role == WANTS_VOTE)
+            .find(|(id, _)| followers.has_caught_up(self.now, **id, last))?;
+
+        let next = membership.promoting(*caught_up).ok()?;
+        self.membership(&next).ok()
     }
 
     /// Proposes `next`, provided that we've recently heard from a quorum of its voters.
     pub(crate) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
-        let within = self.config.timing.election_min();
+        let max_silence = self.config.timing.election_min();
         let now = self.now;
         let leader = self.require_leader()?;
-        let heard: BTreeSet<MemberId> = leader
+        let responsive: BTreeSet<MemberId> = leader
             .followers()
-            .acknowledging(now, within)
+            .acknowledging(now, max_silence)
             .chain([self.config.me])
             .collect();
 
-        if !next.is_quorum(|id| heard.contains(&id)) {
+        if !next.is_quorum(|id| responsive.contains(&id)) {
             let members = &self.raft().membership().members;
             let removed = members.iter().find(|(id, member)| {
                 next.get(**id).is_none_or(|updated| {
@@ -469,9 +465,9 @@ impl Changes<'_> {
                 })
             });
             let voters: Vec<MemberId> = next.incoming().collect();
-            let heard_voters = voters.iter().filter(|id| heard.contains(id)).count();
-            let about = removed.map_or(self.config.me, |(id, _)| *id);
-            return Err(ChangeError::NoQuorum(about, heard_voters, voters.len()).into());
+            let responsive_voters = voters.iter().filter(|id| responsive.contains(id)).count();
+            let subject = removed.map_or(self.config.me, |(id, _)| *id);
+            return Err(ChangeError::NoQuorum(subject, responsive_voters, voters.len()).into());
         }
 
         let body = next.emit();
@@ -489,17 +485,19 @@ impl Changes<'_> {
     pub(crate) fn may_change(&self) -> Result<(), CommandError> {
         self.require_leader()?;
 
-        let is_under_way = self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
-        let knows_changes = self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
+        let is_change_in_flight =
+            self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
+        let has_committed_own_entry =
+            self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
         if guard!("change-during-transfer", self.raft().is_transferring())
             || !self.replica.is_term_safe()
-            || guard!("change-before-own-entry", !knows_changes)
+            || guard!("change-before-own-entry", !has_committed_own_entry)
             // The entry would advance log time and fire timers with the old timeline's tokens.
             || guard!("change-before-own-timeline", !self.is_founded())
         {
             return Err(CommandError::NotNow);
         }
-        if guard!("two-changes-at-once", is_under_way) {
+        if guard!("two-changes-at-once", is_change_in_flight) {
             return Err(ChangeError::InProgress.into());
         }
 
@@ -528,23 +526,24 @@ impl Changes<'_> {
             current.clone()
         };
         next.cluster = match self.peers.cluster() {
-            known if known.is_complete() => known,
+            id if id.is_complete() => id,
             _ if current.cluster.is_complete() => current.cluster,
-            origin => origin.complete_with(self.config.cluster_seed),
+            partial_id => partial_id.complete_with(self.config.cluster_seed),
         };
 
         let (time, date) = time.initial_time(self.now, leader, self.raft())?;
+
         // A backup may come from a cluster with different disks.
         next.quota.derived = None;
+
         // The operator may have raised the lease wait after the backup was taken.
-        let wait = next
-            .timeline
-            .lease_wait_s()
-            .max(self.config.settings.timeline.lease_wait_s());
+        let configured_wait_s = self.config.settings.timeline.lease_wait_s();
+        let lease_wait_s = next.timeline.lease_wait_s().max(configured_wait_s);
+        let entry_index = self.raft().log().last() + 1;
         next.timeline = next
             .timeline
-            .next(self.raft().log().last() + 1, time, date)
-            .with_lease_wait_s(wait);
+            .next(entry_index, time, date)
+            .with_lease_wait_s(lease_wait_s);
 
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
@@ -567,6 +566,7 @@ impl Changes<'_> {
         } else {
             Arc::new(current.service.with_format(versions.own().format()))
         };
+
         let version_since = self.raft().log().last() + 1;
         self.settings(&Settings {
             service,
@@ -576,7 +576,6 @@ impl Changes<'_> {
         })
     }
 
-    /// Blocks service upgrades until an operator releases them.
     pub(crate) fn hold_upgrade(&self) -> Result<Change, CommandError> {
         self.require_leader()?;
         self.settings(&Settings {
@@ -596,16 +595,15 @@ impl Changes<'_> {
             return Err(ChangeError::Unknown(*unknown).into());
         }
 
-        let upgrade =
-            match leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft()) {
-                Some(upgrade) if !without.is_empty() => upgrade,
-                _ => {
-                    return self.settings(&Settings {
-                        is_upgrade_held: false,
-                        ..self.raft().settings().clone()
-                    });
-                }
-            };
+        let agrees = self.execution.agrees_to_upgrade();
+        let pending = leader.upgrade(self.now, agrees, self.raft());
+        let Some(upgrade) = pending.filter(|_| !without.is_empty()) else {
+            return self.settings(&Settings {
+                is_upgrade_held: false,
+                ..self.raft().settings().clone()
+            });
+        };
+
         let released = upgrade.clone().released(without);
         if !released.is_ready() {
             return Err(CommandError::CannotRelease(released.to_string()));
@@ -629,7 +627,6 @@ impl Changes<'_> {
         self.settings(&self.raft().settings().with(name, value)?)
     }
 
-    /// Sets the quota, or restores the default if `bytes` is `None`.
     pub(crate) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Ok(Change::LocalQuota(Quota {
@@ -684,13 +681,13 @@ impl Changes<'_> {
             .execution
             .halt()
             .filter(|halt| (halt.index, halt.position) == (index, position));
-        let needed = halt.map(|halt| halt.skip(self.config.has_partitions));
-        let skipped = self.raft().settings().skip(index);
-        if skipped.covers(needed.unwrap_or(Skip::least(position))) {
+        let required_skip = halt.map(|halt| halt.skip(self.config.has_partitions));
+        let existing_skip = self.raft().settings().skip(index);
+        if existing_skip.covers(required_skip.unwrap_or(Skip::least(position))) {
             return Ok(Change::None);
         }
 
-        // Reading may schedule a WAL read, so it happens even if a check below fails.
+        // Read before the checks, so that any WAL read is scheduled even if one of them fails.
         let log = self.raft().log();
         let record = match log.read(index) {
             Some(record) if index <= self.raft().commit() => Some(record),
@@ -699,29 +696,30 @@ impl Changes<'_> {
         self.check_safe_to_skip(index)?;
 
         let is_in_wal = log.is_only_in_wal(index);
-        let is_halted_there =
+        let is_halted_at_index =
             self.execution.halted() == Some(index) && (record.is_some() || is_in_wal);
-        if !is_halted_there && record.is_none() && is_in_wal {
+        if !is_halted_at_index && record.is_none() && is_in_wal {
             return Err(CommandError::NotNow);
         }
-        if !is_halted_there && record.is_none_or(|record| record.entry.kind != EntryKind::Request) {
+        if !is_halted_at_index
+            && record.is_none_or(|record| record.entry.kind != EntryKind::Request)
+        {
             return Err(cannot_skip(index, "it is not a committed request"));
         }
         let is_bundle = record.is_some_and(|record| record.entry.request.operations() > 1);
-        if needed.is_none() && (is_bundle || is_halted_there || position > 0) {
+        if required_skip.is_none() && (is_bundle || is_halted_at_index || position > 0) {
             let why = format!("the service has not panicked on its operation {position}");
             return Err(cannot_skip(index, why));
         }
         self.check_no_follower_executed(leader, index)?;
 
-        let skip = needed.unwrap_or(Skip::FIRST);
+        let skip = required_skip.unwrap_or(Skip::FIRST);
         match self.raft().settings().skipping(index, skip) {
             Some(next) => self.settings(&next),
             None => Err(cannot_skip(index, "too many entries are already skipped")),
         }
     }
 
-    /// Checks that this node's own state allows skipping the entry at `index`.
     fn check_safe_to_skip(&self, index: LogIndex) -> Result<(), CommandError> {
         if index > 0 && self.raft().log().settings_at(index).version_since == index {
             let why = "it changes the version of the service; restart the nodes one by one with a \
@@ -742,7 +740,7 @@ impl Changes<'_> {
         }
 
         let halted = self.execution.halted();
-        if halted.is_none_or(|at| at > index) {
+        if halted.is_none_or(|halted_at| halted_at > index) {
             let why = "the service has not panicked on it, or before it";
             return Err(cannot_skip(index, why));
         }
@@ -758,6 +756,7 @@ impl Changes<'_> {
         Ok(())
     }
 
+    /// Checks that every follower has reported in, and that none has executed the entry at `index`.
     fn check_no_follower_executed(
         &self,
         leader: &Leader,
@@ -783,12 +782,14 @@ impl Changes<'_> {
     /// Whether this node can roll back to before `index` and replay its log without that entry. A
     /// durable node always can, if necessary by restarting.
     fn can_restore_before(&self, index: LogIndex) -> bool {
-        let first = self.raft().log().first();
-        let at = self.execution.halted().unwrap_or(index);
-        let mut trusted = self.execution.trusted(self.snapshots.kept());
+        let first_index = self.raft().log().first();
+        let halted_at = self.execution.halted().unwrap_or(index);
+        let mut snapshots = self.execution.trusted(self.snapshots.kept());
+
         self.config.durable
-            || first == 1
-            || trusted.any(|info| info.index < at && info.index + 1 >= first)
+            || first_index == 1
+            || snapshots
+                .any(|snapshot| snapshot.index < halted_at && snapshot.index + 1 >= first_index)
     }
 
     /// Proposes `next`, unless the log already contains these settings.
@@ -804,12 +805,13 @@ impl Changes<'_> {
         Ok(Change::Propose(self.settings_entry(next, leader)))
     }
 
+    /// Whether the leader can propose settings now. Only one settings entry may be uncommitted.
     fn may_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
-        !guard!(
-            "two-settings-at-once",
-            raft.log().settings_since() > raft.commit()
-        ) && !raft.is_transferring()
+        let has_uncommitted_settings = raft.log().settings_since() > raft.commit();
+
+        !guard!("two-settings-at-once", has_uncommitted_settings)
+            && !raft.is_transferring()
             && leader.may_propose(self.now, self.replica)
     }
 
@@ -827,10 +829,11 @@ impl Changes<'_> {
         }
     }
 
+    /// Builds the settings of a brand-new cluster from this node's configuration.
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
-        let own = self.config.service.own();
-        let service = Arc::new(own.with_format(crate::Format::OLDEST));
+        let build = self.config.service.own();
+        let service = Arc::new(build.with_format(crate::Format::OLDEST));
         Settings {
             service,
             reply_max: limits.reply_max,

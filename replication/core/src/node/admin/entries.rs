@@ -1,7 +1,7 @@
 //! Serves executed entries to an archiver.
 //!
-//! The node keeps no state per archiver, so a slow or dead one costs nothing, but may find that its
-//! entries have been compacted. See docs/internals/protocol/archive.md#archive-and-replay.
+//! The node keeps no state per archiver, so a slow one may find that its entries have been
+//! compacted. See docs/internals/protocol/archive.md#archive-and-replay.
 
 use bytes::Bytes;
 
@@ -15,7 +15,6 @@ use crate::service::AgreedClock;
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::StoredRecord;
 
-/// The node state needed to answer an [`Entries`] query.
 pub(crate) struct EntrySource<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) raft: &'a Consensus,
@@ -25,6 +24,7 @@ pub(crate) struct EntrySource<'a> {
 }
 
 impl EntrySource<'_> {
+    /// Answers an archiver's query, or refuses it if this node is still catching up.
     pub(crate) fn report(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
         if self.config.mode == Mode::Unreplicated {
             return Err(AdminReply::refused(
@@ -37,12 +37,12 @@ impl EntrySource<'_> {
         // settings are executed.
         let log = self.raft.log();
         let executed = self.execution.applied();
-        let is_of_cluster =
+        let is_state_of_this_cluster =
             self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
         // The applier reports the clock along with executed entries, so we may not know it after
         // only loading a snapshot. A new cluster has no clock until its first request.
         let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
-        if !is_of_cluster || !knows_clock || log.term_at(executed).is_none() {
+        if !is_state_of_this_cluster || !knows_clock || log.term_at(executed).is_none() {
             return Err(AdminReply::refused(
                 RefusalReason::Busy,
                 "this node is still catching up",
@@ -55,7 +55,7 @@ impl EntrySource<'_> {
         } else {
             executed
         };
-        let last = query.last.map_or(end, |last| last.min(end));
+        let last = query.last.map_or(end, |requested| requested.min(end));
         let status = if query.last.is_none() {
             Some(self.status(query.first, end))
         } else {
@@ -73,33 +73,35 @@ impl EntrySource<'_> {
         let log = self.raft.log();
         let settings = self.raft.committed_settings();
         let divergence = self.execution.divergence();
-        let skips = settings
+        let previous_index = first.saturating_sub(1).min(executed);
+        let version_since = log.settings_at(executed).version_since;
+        let executed_skips = settings
             .skipped
             .range(first..)
-            .map(|(index, skip)| (*index, skip.to_bits()));
+            .map(|(index, skip)| (*index, skip.to_bits()))
+            .take_while(|(index, _)| *index <= executed);
 
         LogStatus {
             is_leader: self.raft.is_leader(),
             oldest: log.oldest(),
             executed,
-            previous_term: log.term_at(first.saturating_sub(1).min(executed)),
+            previous_term: log.term_at(previous_index),
             clock: LogClock::new(self.clock, log.time_at(executed)),
-            base_min: log
-                .settings_at(executed)
-                .version_since
-                .max(divergence.settled_at()),
+            base_min: version_since.max(divergence.settled_at()),
             hash: divergence.confirmed_hash().map(Into::into),
-            skips: skips.take_while(|(index, _)| *index <= executed).collect(),
+            skips: executed_skips.collect(),
             revoked: settings.revoked.clone(),
         }
     }
 
+    /// Encodes the records from `query.first` to `last`, and returns up to [`CHUNK_LEN`] bytes of
+    /// the result, starting at `query.offset`.
     fn piece(&self, query: Entries, last: LogIndex) -> Bytes {
         let log = self.raft.log();
         // WAL reads for this node and its followers take priority.
-        let is_wal_free = !log.has_pending_reads();
+        let is_wal_idle = !log.has_pending_reads();
         let records = (query.first..=last).map_while(|index| {
-            if is_wal_free {
+            if is_wal_idle {
                 log.read(index)
             } else {
                 log.get_cached(index)
@@ -107,17 +109,20 @@ impl EntrySource<'_> {
         });
 
         let mut piece = Vec::with_capacity(CHUNK_LEN);
-        let mut to_skip = usize::try_from(query.offset).unwrap_or(usize::MAX);
+        let mut bytes_to_skip = usize::try_from(query.offset).unwrap_or(usize::MAX);
         for (position, record) in records.enumerate() {
-            if position == 1 && to_skip as u64 > Entries::DISTANCE_MAX {
+            // Limit how far we scan beyond the first record.
+            if position == 1 && bytes_to_skip as u64 > Entries::DISTANCE_MAX {
                 break;
             }
-            if let Some(rest) = to_skip.checked_sub(StoredRecord::HEAD_LEN + record.body.len()) {
-                to_skip = rest;
+
+            let record_len = StoredRecord::HEAD_LEN + record.body.len();
+            if bytes_to_skip >= record_len {
+                bytes_to_skip -= record_len;
                 continue;
             }
 
-            let offset = std::mem::take(&mut to_skip);
+            let offset = std::mem::take(&mut bytes_to_skip);
             StoredRecord::from(record).write_piece(offset, CHUNK_LEN, &mut piece);
             if piece.len() == CHUNK_LEN {
                 break;

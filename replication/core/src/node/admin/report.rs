@@ -1,5 +1,3 @@
-//! Builds the node's status, service and membership reports.
-
 use std::sync::Arc;
 
 use hovercraft_multicast::CounterValue;
@@ -23,7 +21,6 @@ use crate::node::roles::election::Election;
 use crate::node::roles::leader::Leader;
 use crate::node::roles::time::Timekeeper;
 
-/// The node state that appears in reports.
 pub(crate) struct Report<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) raft: &'a Consensus,
@@ -50,16 +47,20 @@ impl Report<'_> {
         let settings = log.settings_at(raft.commit());
         let committed = raft.committed_membership();
         let cluster = self.peers.cluster();
-        let own = self.config.service.own();
-        let is_alone = self.config.mode == Mode::Unreplicated;
+        let build = self.config.service.own();
+        let is_unreplicated = self.config.mode == Mode::Unreplicated;
 
-        let active = if is_alone { own } else { &settings.service };
-        let quota = if is_alone {
+        let active = if is_unreplicated {
+            build
+        } else {
+            &settings.service
+        };
+        let quota = if is_unreplicated {
             self.intake.quota().setting()
         } else {
             settings.quota
         };
-        let restarts_from = if self.config.durable {
+        let restart_index = if self.config.durable {
             self.snapshot
         } else {
             self.execution.applied()
@@ -78,23 +79,24 @@ impl Report<'_> {
         });
 
         StatusReport {
-            is_overloaded: self.load.is_overloaded(now) && (is_alone || self.leader.is_some()),
+            is_overloaded: self.load.is_overloaded(now)
+                && (is_unreplicated || self.leader.is_some()),
             waits: self.load.waits(now),
             is_serving: self.is_serving(now),
             stalled_us: self.load.stalled_for(now).as_micros() as u64,
             damage: self.repair.map(Repair::damage),
-            build_version: own.version(),
-            build_fingerprint: own.fingerprint(),
-            active_version: if is_alone {
-                own.version()
+            build_version: build.version(),
+            build_fingerprint: build.fingerprint(),
+            active_version: if is_unreplicated {
+                build.version()
             } else {
                 settings.service_version()
             },
-            build_format: own.format().number().into(),
+            build_format: build.format().number().into(),
             active_format: active.format().number().into(),
             version_since: settings.version_since,
             is_upgrade_held: settings.is_upgrade_held,
-            needs_previous_version: restarts_from < settings.version_since,
+            needs_previous_version: restart_index < settings.version_since,
             upgrade_waits: upgrade
                 .filter(|upgrade| !upgrade.is_ready())
                 .map(|upgrade| upgrade.to_string()),
@@ -141,7 +143,7 @@ impl Report<'_> {
             peers: peers.collect(),
             counters: self.counters(),
             histograms: Vec::new(),
-            voters: if is_alone {
+            voters: if is_unreplicated {
                 Vec::new()
             } else {
                 committed
@@ -155,7 +157,7 @@ impl Report<'_> {
             state_hash: None,
             premature_pair: None,
             epoch: committed.epoch,
-            election: if is_alone {
+            election: if is_unreplicated {
                 None
             } else {
                 Some(self.election.status(now))
@@ -202,31 +204,29 @@ impl Report<'_> {
             });
         node.chain(server).collect()
     }
-    /// Reports the latest service version in the log, committed or not. The committed one would be
-    /// no more accurate, because the commit index lags far behind after a restart.
+    /// Reports the latest service version in the log, even if it is uncommitted, because the commit
+    /// index lags far behind after a restart.
     pub(crate) fn service(&self) -> ServiceReport {
-        let is_alone = self.config.mode == Mode::Unreplicated;
-        let service = if is_alone {
+        let service = if self.config.mode == Mode::Unreplicated {
             self.config.service.own()
         } else {
             &self.raft.settings().service
         };
 
-        let in_force = if service.version() > 0 {
+        let active = if service.version() > 0 {
             Some(Arc::clone(service))
         } else {
             None
         };
-        ServiceReport { active: in_force }
+        ServiceReport { active }
     }
 
     /// Returns when the node's readiness lapses, or `None` if it isn't ready.
-    ///
-    /// A ready node is healthy, knows the leader, and lags the committed log only slightly.
     pub(crate) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);
         }
+
         let up_to_date_at = self.execution.up_to_date_at()?;
         if self.not_ready().is_some() {
             return None;
@@ -253,15 +253,14 @@ impl Report<'_> {
     /// Whether we're out of contact with any member. Only a leader notices members that go silent.
     pub(crate) fn misses_a_member(&self, now: Instant) -> bool {
         let is_silent = Leader::silence(self.leader, now);
-        let is_missed = |member| {
+        let is_unreachable = |member| {
             self.raft.leader().is_none()
                 || self.peers.boot_id(member).is_none()
                 || is_silent(member)
         };
-        self.peers.members().iter().copied().any(is_missed)
+        self.peers.members().iter().copied().any(is_unreachable)
     }
 
-    /// Returns why the node isn't ready, ignoring execution lag.
     pub(crate) fn not_ready(&self) -> Option<NotReady> {
         let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
@@ -284,15 +283,14 @@ impl Report<'_> {
         }
     }
 
-    /// Reports the latest committed membership.
     pub(crate) fn members(&self) -> MembersReport {
-        let is_alone = self.config.mode == Mode::Unreplicated;
-        let leader = if is_alone {
+        let leader = if self.config.mode == Mode::Unreplicated {
             Some(self.config.me)
         } else {
             self.raft.leader()
         };
         let membership = self.peers.located(self.raft.committed_membership());
+
         MembersReport {
             group: self.config.group,
             cluster: self.peers.cluster(),

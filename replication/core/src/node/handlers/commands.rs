@@ -1,5 +1,3 @@
-//! Applies the membership, settings and leadership changes that [`Changes`] decides on.
-
 use bytes::Bytes;
 
 use super::elections::hand_over;
@@ -50,7 +48,7 @@ pub(crate) fn apply_change(
 
 fn propose_change(parts: &mut Parts, entry: AppendEntry) -> Result<(), CommandError> {
     let is_membership = entry.entry.kind == EntryKind::Membership;
-    let from = parts.raft().settings().service_version();
+    let old_version = parts.raft().settings().service_version();
     if !parts.propose(vec![entry]) {
         return Err(CommandError::NotNow);
     }
@@ -58,9 +56,14 @@ fn propose_change(parts: &mut Parts, entry: AppendEntry) -> Result<(), CommandEr
     if is_membership {
         parts.out.counters_mut().memberships_proposed += 1;
     }
-    let to = parts.raft().settings().service_version();
-    if to > from {
-        tracing::info!(node = %parts.config.me.node(), from, to, "proposed service version");
+    let new_version = parts.raft().settings().service_version();
+    if new_version > old_version {
+        tracing::info!(
+            node = %parts.config.me.node(),
+            from = old_version,
+            to = new_version,
+            "proposed service version"
+        );
         parts.out.counters_mut().versions_proposed += 1;
     }
 
@@ -130,9 +133,8 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
     if parts.propose(vec![entry]) {
         parts.out.counters_mut().tick_entries_proposed += 1;
     } else if let Some(leader) = &mut parts.leader {
-        leader
-            .orderer_mut()
-            .retract(parts.replica.raft().log().last() + 1);
+        let entry_index = parts.replica.raft().log().last() + 1;
+        leader.orderer_mut().retract(entry_index);
     }
 }
 
@@ -157,7 +159,6 @@ pub(crate) fn request_snapshot(parts: &mut Parts, min_index: LogIndex) -> bool {
     is_new
 }
 
-/// Returns the encoded reply to an archiver's query.
 pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
     let report = match parts.entry_source().report(query) {
         Ok(report) => report,

@@ -24,12 +24,17 @@ use crate::node::requests::reads;
 
 /// Queues a request's reads, with a congestion mark based on the local backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
-    let has_passed = parts
+    let overtakes_writes = parts
         .leader
         .as_ref()
         .is_some_and(|leader| leader.pending() > 0);
     let backlog = parts.execution.backlog_mut();
-    let mark = backlog.mark(parts.now, &request.head, request.arrival.queued, has_passed);
+    let mark = backlog.mark(
+        parts.now,
+        &request.head,
+        request.arrival.queued,
+        overtakes_writes,
+    );
     if mark != Mark::NONE {
         parts.out.counters_mut().requests_marked += 1;
     }
@@ -81,12 +86,14 @@ pub(super) fn lead(parts: &mut Parts) {
 
     if leader.read_indexes().has_queries()
         && parts.peers.stale_store().is_none()
-        && let Some(own) = leader.advance_reads(cx)
+        && let Some(read_index) = leader.advance_reads(cx)
     {
-        parts.reads.handle_read_index(&own, cx.out);
+        parts.reads.handle_read_index(&read_index, cx.out);
     }
 }
 
+/// On a follower, handles the leader's request to confirm its term, and any read index that it has
+/// released to this node.
 pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, message: &ReadRound) {
     // Term changes are left to heartbeats and their replies.
     if guard!(
@@ -114,6 +121,7 @@ pub(super) fn handle_round(parts: &mut Parts, from: MemberId, term: Term, messag
     }
 }
 
+/// On the leader, handles a follower's confirmation of a round and its query for a read index.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &ReadAck) {
     let cx = context!(parts);
     let is_other_term = guard!("confirmation-of-other-term", term != cx.raft.term());
@@ -136,7 +144,8 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
     }
 
     parts.has_work |= leader.read_indexes().has_queries();
-    // Arming the aggregator waits for the boot id in each follower's first message.
+    // The aggregator can't be armed without each follower's boot id, so a follower's first message
+    // must trigger the slow path.
     let follower = leader.followers().get(from);
     if follower.is_none_or(|follower| follower.heard().is_none()) {
         parts.leave_fast_path();
@@ -146,10 +155,12 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
         .record_packet(parts.now, from, &mut parts.replica);
 }
 
-/// Completes reads whose replies were sent at time `at`.
-pub(crate) fn handle_executed(parts: &mut Parts, at: Instant, executed: ExecutedReads) {
+/// Completes reads whose replies were sent at `sent_at`, and requeues the postponed ones.
+pub(crate) fn handle_executed(parts: &mut Parts, sent_at: Instant, executed: ExecutedReads) {
     parts.reads.handle_executed(executed.last);
-    parts.execution.handle_reads_executed(at, executed.last);
+    parts
+        .execution
+        .handle_reads_executed(sent_at, executed.last);
     for read in executed.postponed {
         parts.reads.handle_postponed(read, &mut parts.out);
         parts.has_work = true;

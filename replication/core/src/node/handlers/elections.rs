@@ -30,6 +30,7 @@ pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     campaign_in_turn(parts);
 }
 
+/// Passes a vote request to Raft, after deciding whether the candidate or this node has precedence.
 pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &Vote) {
     let rivalry = parts
         .election
@@ -51,11 +52,10 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
 
 /// Campaigns if it is this node's turn, and retransmits vote requests.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
-    if parts
+    let is_our_turn = parts
         .election
-        .poll_campaign(parts.now, parts.replica.raft())
-        && parts.peers.may_campaign(parts.now)
-    {
+        .poll_campaign(parts.now, parts.replica.raft());
+    if is_our_turn && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);
     }
     parts

@@ -1,5 +1,3 @@
-//! Dispatch of messages from other nodes and the aggregator.
-
 use bytes::Bytes;
 use r2p2::server::Via;
 
@@ -15,8 +13,8 @@ use crate::node::roles::election::SuspicionReason;
 
 #[inline]
 pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
-    // Any message may be the first from a new process. Its start must be persisted even if the
-    // handler ignores the message.
+    // This may be the first message from a restarted peer. The restart must be persisted even if we
+    // ignore the message.
     parts.has_work |= !parts.replica.are_starts_safe();
 
     match message {
@@ -32,8 +30,9 @@ pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Mes
 fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
     parts.leave_fast_path();
     let is_current_term = term == parts.raft().term();
-    // Heartbeats have their own liveness tracking, and a node that is busy with an election neither
-    // leads nor follows.
+
+    // Heartbeats are tracked separately, and a peer that is voting is neither leading nor
+    // following.
     let proves_liveness = !matches!(
         message,
         Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)
@@ -84,10 +83,10 @@ fn handle_slow_path(parts: &mut Parts, from: MemberId, term: Term, message: Mess
             parts.bodies.fetch(parts.peers.sources(), cx);
         }
         (Message::Behind(Behind { min }), _) => {
-            if parts
+            let needs_snapshot = parts
                 .follower
-                .handle_behind(from, term, min, &parts.replica, cx)
-            {
+                .handle_behind(from, term, min, &parts.replica, cx);
+            if needs_snapshot {
                 parts
                     .transfer
                     .catch_up(min, parts.peers.sources(), &parts.execution, cx);
@@ -203,6 +202,7 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts.bodies.fetch(parts.peers.sources(), context!(parts));
 }
 
+/// Handles a client's session update that a follower has forwarded to the leader.
 fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     let cx = context!(parts);
     if !parts.bodies.is_genuine(&piece.head, &piece.bytes) {
@@ -218,6 +218,7 @@ fn handle_forwarded_update(parts: &mut Parts, piece: Piece) {
     }
 }
 
+/// Stores a body fetched from another node. The leader also queues its request for ordering.
 fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let now = parts.now;
     let is_known = parts.bodies.has(&head.identity, parts.raft().log());
@@ -230,8 +231,9 @@ fn handle_fetched_body(parts: &mut Parts, head: RequestHead, body: Bytes) {
         return;
     }
 
-    // An old operation gets a new entry so that a follower can reply. Otherwise a deaf leader would
-    // reply from its cache and never hear the client ask for the rest of a large reply.
+    // A retransmission of an old operation gets a new entry, so that a follower can reply. If a
+    // deaf leader replied from its cache, it would never hear the client ask for the rest of a
+    // large reply.
     if is_known
         && !parts
             .bodies
@@ -260,15 +262,15 @@ fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: Rep
     let has_entry = raft.log().term_at(fetch.index) == Some(fetch.term);
     if raft.is_leader() && term > raft.term() {
         guard!("repair-fetch-of-later-term");
-        // The member won't drop an entry based on the log of a leader from an older term.
+        // The member ignores the log of a leader from an older term, so step down.
         parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
     } else if fetch.ends_snapshot
         && raft.leader().is_none()
         && fetch.index > raft.commit()
         && !guard!("repair-commit-of-other-entry", !has_entry)
     {
-        // Otherwise we couldn't take a snapshot for the member, whose vote may be needed to elect a
-        // leader.
+        // The member's snapshot proves that the entry is committed. We can only take a snapshot for
+        // the member once we commit it too, and an election may depend on the member's vote.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }
 

@@ -65,9 +65,11 @@ pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     if parts.now >= parts.next_tick {
         parts.next_tick = parts.now + parts.config.timing.tick;
+        // A repairing node has no followers that could fall silent.
+        let is_silent = |_| false;
         parts
             .peers
-            .tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
+            .tick(parts.now, is_silent, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
         snapshot_store::tick(parts);
         parts.advance();

@@ -24,7 +24,6 @@ use crate::node::requests::intake::{Admission, ClientRequest, Incoming, Intake};
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
 
-/// How this node learned of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RequestSource {
     Client,
@@ -65,10 +64,11 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
             Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
     {
         parts.out.counters_mut().requests_duplicate += 1;
-        if parts.now < request.arrival.deadline
-            && parts.intake.answer_again(request, index, context!(parts))
-        {
-            direct_reads::admit(parts, request);
+        if parts.now < request.arrival.deadline {
+            let is_read = parts.intake.answer_again(request, index, context!(parts));
+            if is_read {
+                direct_reads::admit(parts, request);
+            }
         }
         return false;
     }
@@ -102,7 +102,9 @@ pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, source: Request
             .orderer_mut()
             .push(queued, source == RequestSource::Follower);
     }
-    if parts.bodies.stop_fetching(&queued.identity) {
+
+    let was_missing = parts.bodies.stop_fetching(&queued.identity);
+    if was_missing {
         retry_pending_appends(parts);
     }
 }
@@ -130,6 +132,7 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
             .execution
             .dispatch(limit, snapshots, &mut parts.bodies, cx);
     }
+
     let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
     parts.execution.end_round(cx.now, reads);
 
@@ -149,6 +152,7 @@ pub(crate) fn process_batch(parts: &mut Parts) -> bool {
 fn run_slow_path(parts: &mut Parts) {
     parts.advance();
 
+    // Treat the requests inherited from a failed replier as retransmissions, to answer them.
     let applied = parts.execution.applied();
     while let Some(leader) = &mut parts.leader
         && let Some((head, body)) = leader.pop_inherited(applied, &mut parts.out)
@@ -199,9 +203,9 @@ fn lead(parts: &mut Parts) {
         leader.replicate(parts.execution.applied(), &parts.peers, context!(parts));
 
         // Ordering and replication adjust the queue bounds, so stalled requests may fit now.
-        let sent = parts.raft().log().last();
+        let last_sent = parts.raft().log().last();
         order(parts);
-        if parts.raft().log().last() == sent {
+        if parts.raft().log().last() == last_sent {
             return;
         }
     }
@@ -235,6 +239,7 @@ fn order(parts: &mut Parts) {
         else {
             return;
         };
+
         let first_index = cx.raft.log().last() + 1;
         let is_accepted = parts.propose(batch);
 
@@ -252,16 +257,18 @@ fn order(parts: &mut Parts) {
 }
 
 pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
-    if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
-        let is_full =
-            |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
-        parts.follower.record_arrival(&append, is_full);
-        append_entries(parts, from, append);
+    if !Follower::admits(term, &append, &mut parts.out) || !accepts_leader(parts, from, term) {
+        parts.has_work = true;
+        return;
+    }
 
-        if parts.follower.has_pending() || parts.bodies.missing() > 0 {
-            retry_pending_appends(parts);
-            parts.leave_fast_path();
-        }
+    let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
+    parts.follower.record_arrival(&append, is_full);
+    append_entries(parts, from, append);
+
+    if parts.follower.has_pending() || parts.bodies.missing() > 0 {
+        retry_pending_appends(parts);
+        parts.leave_fast_path();
     }
     parts.has_work = true;
 }
@@ -350,6 +357,7 @@ fn acknowledge(parts: &mut Parts) {
     let mut ack = parts
         .follower
         .make_ack(&parts.replica, &parts.execution, &parts.time, cx);
+
     if ack.heartbeat {
         parts.load.report_waits(&mut ack);
         ack.disk_size = parts.intake.quota().disk_size();
@@ -373,16 +381,15 @@ fn persist(parts: &mut Parts) {
         .persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
 }
 
-/// Handles the completion of all WAL batches up to `number`.
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     let was_term_safe = parts.replica.is_term_safe();
     let previously_persisted = parts.raft().persisted();
-    let reached = parts.replica.persisted_up_to(number, &mut parts.out);
+    let last_persisted = parts.replica.persisted_up_to(number, &mut parts.out);
     parts
         .peers
         .handle_persisted(parts.now, &parts.replica, &mut parts.out);
 
-    if let Some((index, term)) = reached {
+    if let Some((index, term)) = last_persisted {
         parts.step(|raft| raft.persisted_up_to(index, term));
     }
     if parts.raft().persisted() > previously_persisted {
@@ -399,6 +406,7 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     parts.replica.release_promises(may_promise, &mut parts.out);
 }
 
+/// On the leader, records a follower's acknowledgement, which may advance the commit index.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &AppendAck) {
     parts.out.counters_mut().acks_received += 1;
     let current_term = parts.raft().term();
@@ -422,11 +430,11 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     };
 
     let previously_in_step = leader.followers().in_step();
-    let Some(counted) = leader.record_ack(from, ack, context!(parts)) else {
+    let Some(raft_ack) = leader.record_ack(from, ack, context!(parts)) else {
         return;
     };
 
-    parts.step(|raft| raft.step_ack(from, term, &counted));
+    parts.step(|raft| raft.step_ack(from, term, &raft_ack));
     if ack.reject.is_none() {
         parts.replica.confirm(from, ack.matched);
     }
@@ -443,11 +451,11 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     let is_in_step = leader
         .replicator_mut()
         .follow_up_on_ack(from, ack, context!(parts));
-    if ack.heartbeat
-        || ack.reject.is_some()
-        || !is_in_step
-        || leader.followers().in_step() != previously_in_step
-    {
+    let is_routine = !ack.heartbeat
+        && ack.reject.is_none()
+        && is_in_step
+        && leader.followers().in_step() == previously_in_step;
+    if !is_routine {
         parts.leave_fast_path();
     }
     parts.has_work |= parts.raft().commit() > previous_commit || has_blocked_work(parts);
@@ -477,32 +485,32 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
         );
         return;
     };
-    if !leader
+    let is_accepted = leader
         .aggregation_mut()
-        .accepts(term, commit, context!(parts))
-    {
+        .accepts(term, commit, context!(parts));
+    if !is_accepted {
         return;
     }
 
-    for figures in &commit.members {
+    for progress in &commit.members {
         let Some(leader) = &mut parts.leader else {
             return;
         };
-        if !leader.record_figures(commit.arm, figures, &parts.peers, context!(parts)) {
+        if !leader.record_figures(commit.arm, progress, &parts.peers, context!(parts)) {
             continue;
         }
 
         let ack = AppendAck {
-            matched: figures.matched,
+            matched: progress.matched,
             ..AppendAck::default()
         };
-        parts.step(|raft| raft.step_ack(figures.id, raft.term(), &ack));
+        parts.step(|raft| raft.step_ack(progress.id, raft.term(), &ack));
         let Some(leader) = &mut parts.leader else {
             return;
         };
         leader
             .replicator_mut()
-            .sync_match_index(parts.now, figures.id, parts.replica.raft());
+            .sync_match_index(parts.now, progress.id, parts.replica.raft());
     }
 
     if let Some(leader) = &mut parts.leader {
@@ -520,17 +528,18 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
         || (parts.leader.is_none() && parts.follower.would_report(parts.execution.owed()))
 }
 
-/// Records that all entries up to `index` were executed, and answered at time `at`.
-pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
+/// Records that all entries up to `index` were executed and answered at `applied_at`.
+pub(crate) fn handle_applied(parts: &mut Parts, applied_at: Instant, index: LogIndex) {
     parts.has_work |= awaits_applied(parts);
 
-    let answered = parts.execution.handle_applied(at, index);
+    let replies_sent = parts.execution.handle_applied(applied_at, index);
     parts.replica.applied(index);
     match &mut parts.leader {
-        Some(leader) => leader.handle_applied(at, index),
-        None => parts.follower.record_replies(at, answered),
+        Some(leader) => leader.handle_applied(applied_at, index),
+        None => parts.follower.record_replies(applied_at, replies_sent),
     }
 
+    // Compact the log, but keep the entries that followers and snapshot transfers still need.
     let held_for_followers = parts
         .leader
         .as_ref()

@@ -15,6 +15,7 @@ use crate::node::snapshots::Meta;
 use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{StorageError, StoredRecord};
 
+/// Dispatches the completion of a snapshot, WAL or scrub operation.
 pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     let now = parts.now;
     let execution = &parts.execution;
@@ -92,6 +93,7 @@ fn handle_wal_scrubbed(parts: &mut Parts, result: Result<bool, StorageError>) {
     }
 }
 
+/// Passes WAL records to the part that requested them, and replaces the WAL if the read failed.
 fn handle_wal_read(
     parts: &mut Parts,
     first: LogIndex,
@@ -135,10 +137,10 @@ pub(super) fn finish_transfer(
 /// Starts a new WAL and requests a snapshot to replace the damaged one.
 fn replace_wal(parts: &mut Parts, error: &StorageError) {
     let last = parts.replica.raft().log().last();
-    if parts
+    let needs_new_segment = parts
         .snapshots
-        .handle_damaged_wal(last, error, &mut parts.out)
-    {
+        .handle_damaged_wal(last, error, &mut parts.out);
+    if needs_new_segment {
         parts.replica.start_wal_segment();
     }
 }
@@ -195,7 +197,7 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     // Requeue only the requests appended since startup. Earlier ones may predate anything a leader
     // remembers, so ordering them again could execute them twice.
     let last = parts.replica.raft().log().last();
-    let recent = last.saturating_sub(parts.execution.replace_log(index));
+    let appended_since_startup = last.saturating_sub(parts.execution.replace_log(index));
     let log = meta.log_after(&parts.config.membership);
     let replaced = parts.replica.restore(log, meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;
@@ -203,15 +205,16 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let remembered = meta.remembered(parts.now, parts.config.limits.sessionless);
     guard!(
         "put-back-from-before-restart",
-        replaced.len() as u64 > recent
+        replaced.len() as u64 > appended_since_startup
     );
-    let requeued = replaced.into_iter().take(recent as usize);
+    let requeued = replaced.into_iter().take(appended_since_startup as usize);
     parts.bodies.restore(parts.now, remembered, requeued, out);
     parts.follower.drop_pending();
     parts.snapshots.log_replaced();
 
     verify!(
-        parts.bodies.unordered().len() as u64 <= recent && parts.bodies.missing() == 0,
+        parts.bodies.unordered().len() as u64 <= appended_since_startup
+            && parts.bodies.missing() == 0,
         "a snapshot may contain any request, so only those of replaced entries stay unordered"
     );
 
@@ -224,10 +227,15 @@ fn replace_state(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
 }
 
+/// Checks a new state hash against the one stored before the restart, and shares it with the other
+/// members.
 pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     let cx = context!(parts);
-    let newest = parts.snapshots.newest_begun();
-    if let Some(index) = parts.execution.check_replay(cx.now, digest, newest, cx.out) {
+    let newest_snapshot = parts.snapshots.newest_begun();
+    if let Some(index) = parts
+        .execution
+        .check_replay(cx.now, digest, newest_snapshot, cx.out)
+    {
         parts.snapshots.want(index);
     }
 
@@ -237,11 +245,14 @@ pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     }
 }
 
-/// Stores this replica's hash once a quorum confirms it, or if the replica keeps its state against
-/// the quorum.
+/// Compares the replicas' state hashes, and stores ours if a quorum confirms it or if this replica
+/// keeps its state despite the quorum.
 pub(super) fn compare_state_hashes(parts: &mut Parts) {
-    let newest = parts.snapshots.newest_begun();
-    if let Some(hash) = parts.execution.judge_state(newest, context!(parts)) {
+    let newest_snapshot = parts.snapshots.newest_begun();
+    if let Some(hash) = parts
+        .execution
+        .judge_state(newest_snapshot, context!(parts))
+    {
         let updates = parts.peers.take_storage_updates();
         parts.replica.store_hash(hash, &updates);
     }
@@ -257,17 +268,17 @@ pub(super) fn repair_state(parts: &mut Parts) {
     }
 
     let snapshots = parts.snapshots.kept();
-    let Some(min) = parts.execution.repair_state(snapshots, context!(parts)) else {
+    let Some(min_index) = parts.execution.repair_state(snapshots, context!(parts)) else {
         return;
     };
-    let followers = if parts.execution.divergence().defers() {
+    let sources = if parts.execution.divergence().defers() {
         &[]
     } else {
         parts.peers.sources()
     };
     parts
         .transfer
-        .fetch(now, min, followers, parts.replica.raft());
+        .fetch(now, min_index, sources, parts.replica.raft());
 }
 
 /// Expires the holds of other nodes, and renews this node's hold on their logs.

@@ -1,5 +1,3 @@
-//! Timers and ticks of a running node.
-
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{campaign_in_turn, hand_over, suspect_leader};
 use super::snapshot_store;
@@ -55,7 +53,6 @@ pub(crate) fn fast_path_deadline(parts: &Parts, deadline: Deadline) -> Deadline 
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
-/// Announces the membership to gateways and routers when due.
 pub(super) fn announce(parts: &mut Parts) {
     let members = || {
         let membership = parts.peers.shareable_membership(parts.replica.raft());
@@ -69,6 +66,7 @@ pub(super) fn announce(parts: &mut Parts) {
     );
 }
 
+/// Runs all timers that are due, including the tick.
 pub(crate) fn handle(parts: &mut Parts) {
     let now = parts.now;
     announce(parts);
@@ -108,6 +106,7 @@ pub(crate) fn handle(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, cx);
 }
 
+/// Advances Raft's clock by one tick, and runs the periodic work of each part.
 fn tick(parts: &mut Parts) {
     let now = parts.now;
     if let Some(leader) = &mut parts.leader {

@@ -1,4 +1,4 @@
-//! Handlers for an unreplicated node, which has no log and executes requests in arrival order.
+//! Handlers for an unreplicated node, which executes requests in arrival order.
 
 use super::timeouts;
 use crate::node::output::deadline::Deadline;
@@ -56,6 +56,7 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
             return;
         }
     }
+
     if execution.is_window_full() || !execution.is_in_time(*now, arrival.deadline) {
         out.counters_mut().requests_refused_full += 1;
         intake.refuse(head, out);
@@ -68,7 +69,6 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
     execution.dispatch_unreplicated(*now, *arrival, entry, body, out);
 }
 
-/// Accepts a clock jump that an operator has confirmed.
 pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
     parts

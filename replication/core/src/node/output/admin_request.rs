@@ -1,5 +1,3 @@
-//! Incoming admin requests.
-
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::server::{IncomingRequest, write_response};
@@ -42,11 +40,7 @@ impl AdminRequest {
         }
     }
 
-    /// Decodes the message and checks the sender's permission.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send if the request is malformed or not permitted.
+    /// Decodes the message, or returns the refusal to send if it is malformed or not permitted.
     pub fn decode(&self) -> Result<AdminMessage, AdminReply> {
         let may_operate =
             self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);

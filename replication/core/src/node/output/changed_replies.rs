@@ -1,5 +1,3 @@
-//! The error for a log replay that doesn't reproduce the original results.
-
 use std::fmt;
 
 use crate::config::BuildInfo;
@@ -13,24 +11,23 @@ use crate::id::LogIndex;
 pub struct ChangedReplies {
     equal_at: LogIndex,
     index: LogIndex,
-    before: BuildInfo,
-    now: BuildInfo,
+    original_build: BuildInfo,
+    current_build: BuildInfo,
 }
 
 impl ChangedReplies {
-    /// The difference lies in `equal_at + 1..=index`. `before` stored the hash and `now` replayed
-    /// the log.
+    /// Creates an error for a difference in the entries `equal_at + 1..=index`.
     pub(crate) fn new(
         equal_at: LogIndex,
         index: LogIndex,
-        before: BuildInfo,
-        now: BuildInfo,
+        original_build: BuildInfo,
+        current_build: BuildInfo,
     ) -> Self {
         Self {
             equal_at,
             index,
-            before,
-            now,
+            original_build,
+            current_build,
         }
     }
 
@@ -48,7 +45,7 @@ impl ChangedReplies {
     /// Whether a different version or build stored the expected hash, so that an upgrade may be the
     /// cause.
     pub fn is_by_upgrade(&self) -> bool {
-        self.before != self.now
+        self.original_build != self.current_build
     }
 }
 
@@ -57,8 +54,8 @@ impl fmt::Display for ChangedReplies {
         let Self {
             equal_at,
             index,
-            before,
-            now,
+            original_build: before,
+            current_build: now,
         } = *self;
 
         write!(

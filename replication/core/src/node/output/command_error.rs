@@ -1,5 +1,3 @@
-//! Errors for operator commands.
-
 use crate::admin::{InvalidCommand, RefusalReason};
 use crate::id::{LogIndex, NodeId};
 use crate::log::settings::SettingError;

@@ -1,5 +1,3 @@
-//! Finding the earliest of a node's timers.
-
 use r2p2::Instant;
 
 /// A timer's expiry, labeled for diagnostics.
@@ -15,7 +13,6 @@ impl Deadline {
         reason: "nothing",
     };
 
-    /// Returns the earlier of `self` and `timer`.
     #[must_use]
     pub(crate) fn or(self, timer: Option<Instant>, reason: &'static str) -> Self {
         match timer {

@@ -1,5 +1,3 @@
-//! Latency histograms for status reports.
-
 use std::time::Duration;
 
 /// Buckets per power of two, which bounds a quantile's error to 25%.
@@ -42,8 +40,10 @@ impl Histogram {
     /// Records a duration in nanoseconds `count` times.
     pub fn record_many(&mut self, nanos: u64, count: u8) {
         let micros = nanos.saturating_sub(1) / 1000;
-        let shift = (micros | STEPS as u64).ilog2() - STEPS.ilog2();
-        let bucket = (shift as usize * STEPS + (micros >> shift) as usize).min(LAST);
+        // Each power of two is split into `STEPS` equal buckets that are `1 << shift` µs wide.
+        let shift = micros.max(STEPS as u64).ilog2() - STEPS.ilog2();
+        let scaled = (micros >> shift) as usize;
+        let bucket = (shift as usize * STEPS + scaled).min(LAST);
 
         if bucket >= self.counts.len() {
             self.counts.resize(bucket + 1, 0);
@@ -101,7 +101,8 @@ impl Histogram {
 /// Returns a bucket's inclusive upper bound.
 fn bound(bucket: usize) -> Duration {
     let shift = (bucket / STEPS).saturating_sub(1);
-    Duration::from_micros(((bucket - shift * STEPS + 1) as u64) << shift)
+    let scaled = (bucket - shift * STEPS) as u64;
+    Duration::from_micros((scaled + 1) << shift)
 }
 
 #[cfg(test)]

@@ -1,5 +1,3 @@
-//! A node's [`Output`]s, counters, reports and errors.
-
 mod admin_request;
 mod changed_replies;
 mod command_error;

@@ -1,7 +1,7 @@
 //! The queue of outputs for the driver, along with message encoding and counters.
 //!
-//! Any part may write to the outbox. It depends on none of them, so routes, the cluster id and the
-//! packet size are pushed to it when they change.
+//! The outbox depends on no other part, so routes, the cluster id and the packet size are pushed to
+//! it when they change.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +25,6 @@ pub(crate) struct Outbox {
     outputs: VecDeque<Output>,
     counters: Counters,
     is_stopped: bool,
-    /// Peer address of each node.
     routes: BTreeMap<NodeId, Address>,
     /// Always `None` in modes without an aggregator.
     aggregator: Option<Address>,
@@ -42,7 +41,6 @@ pub(crate) struct Outbox {
     /// Authenticates Appends relayed by the aggregator, so it can't alter them. `None` without
     /// cluster keys.
     digest_key: Option<r2p2::DigestKey>,
-    /// R2P2 request id of the last peer message.
     rid: u16,
     /// Set while the replica's state is diverged or lost.
     withholds_work: bool,
@@ -102,10 +100,9 @@ impl Outbox {
         self.aggregator
     }
 
-    /// No-op in modes without an aggregator.
-    pub(crate) fn set_aggregator(&mut self, at: Option<Address>) {
+    pub(crate) fn set_aggregator(&mut self, address: Option<Address>) {
         if self.mode == Mode::HovercraftPlusPlus {
-            self.aggregator = at;
+            self.aggregator = address;
         }
     }
 
@@ -137,14 +134,12 @@ impl Outbox {
         self.outputs.push_back(output);
     }
 
-    /// Stops the node, discarding all queued outputs.
     pub(crate) fn stop(&mut self, reason: StopReason) {
         self.is_stopped = true;
         self.outputs.clear();
         self.push(Output::Stop(reason));
     }
 
-    /// Queues `work` for the applier, unless it is being withheld.
     #[inline(always)]
     pub(crate) fn apply(&mut self, work: Work) {
         if guard!("work-for-diverged-state", self.withholds_work) {
@@ -159,7 +154,6 @@ impl Outbox {
         self.push(Output::Apply(work));
     }
 
-    /// Whether [`Self::apply`] is dropping any work.
     pub(crate) fn is_withholding(&self) -> bool {
         self.withholds_work || self.withholds_replies
     }
@@ -179,7 +173,6 @@ impl Outbox {
         self.push(Output::SnapshotStore(work));
     }
 
-    /// Sends a message to a node, or counts and drops it if there is no route.
     pub(crate) fn send(&mut self, to: NodeId, term: Term, message: &Message) {
         match self.routes.get(&to) {
             Some(&at) => self.send_to(Destination::Peer { node: to, at }, term, message),
@@ -202,6 +195,7 @@ impl Outbox {
         self.write(to, 0, message, usize::MAX);
     }
 
+    /// Encodes `message` and queues it as one or more datagrams of at most `packet_max` bytes.
     fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
         let envelope = Envelope {
             group: self.group,
@@ -264,6 +258,7 @@ impl Outbox {
         self.push(Output::Client { to, packet });
     }
 
+    /// Queues a reply from the node itself, tagged with the cluster id if that is known.
     pub(crate) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
         let extensions = Extensions {
@@ -288,7 +283,8 @@ impl Outbox {
         });
     }
 
-    /// Checks that an `Output::Stop` is only ever first in the queue of a stopped node.
+    /// Checks that an `Output::Stop` is queued only if the node has stopped, and precedes any other
+    /// output.
     pub(crate) fn check(&self) -> Result<(), String> {
         let stop = self
             .outputs

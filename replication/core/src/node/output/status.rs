@@ -1,8 +1,7 @@
 //! The status report behind `hovercraft status`, and the definition of *ready*.
 //!
 //! A node is ready if no [`NotReady`] reason applies and its execution lags the commit index by at
-//! most [`LAG_MAX`]. All commands, probes and notifications share this definition. See
-//! docs/internals/protocol/membership.md#membership.
+//! most [`LAG_MAX`]. See docs/internals/protocol/membership.md#membership.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,8 +24,6 @@ pub const LAG_MAX: Duration = Duration::from_secs(1);
 pub const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// A node's status.
-///
-/// Encoded as protobuf because it is infrequent, structured and read by other versions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StatusReport {
     /// Node id.
@@ -251,13 +248,10 @@ impl StatusReport {
 
     /// Whether a jump of the local or median clock is waiting for an operator's confirmation.
     pub fn refuses_clock(&self) -> bool {
-        self.clock_jump_s.or(self.median_jump_s).is_some()
+        self.clock_jump_s.is_some() || self.median_jump_s.is_some()
     }
 
     /// Returns why the node isn't ready, or `None` if it is.
-    ///
-    /// A ready node is a voter or permanent learner with intact state, a known leader and little
-    /// execution lag. An unreplicated node is always ready.
     pub fn unready(&self) -> Option<String> {
         if self.role == "unreplicated" {
             return None;
@@ -314,7 +308,6 @@ pub struct DiskShortage {
 }
 
 impl DiskShortage {
-    /// Returns the most serious shortage, given the bytes missing for each purpose.
     pub(crate) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
         let shortages = [
             (to_receive, "it cannot receive the snapshot that it needs"),
@@ -369,7 +362,6 @@ pub struct DivergenceReport {
 }
 
 impl DivergenceReport {
-    /// A divergence between replicas that run the same build.
     pub(crate) fn unexplained(affected_from: LogIndex) -> Self {
         Self {
             affected_from,
@@ -514,7 +506,7 @@ pub enum NotReady {
 }
 
 impl NotReady {
-    /// Returns the reason implied by the role of `me`, which must match in incarnation too.
+    /// Returns the reason why the role of `me` in `membership` makes it unready, if it does.
     pub(crate) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,

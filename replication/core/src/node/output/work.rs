@@ -1,5 +1,3 @@
-//! The work that a node hands to its driver.
-
 use bytes::Bytes;
 use r2p2::{Address, Instant};
 

@@ -1,8 +1,8 @@
 //! Rebuilds the log at startup from the snapshot, if any, and the entries after it.
 //!
-//! Earlier entries are restored as terms only. Later ones are all read and checked, but committed
-//! entries are evicted from memory as on a running node. Sessionless requests are remembered for
-//! deduplication as if they had just arrived, which is conservative.
+//! Entries covered by the snapshot keep only their terms. Later ones are all read and checked, but
+//! committed entries are evicted from memory as on a running node. Sessionless requests are
+//! conservatively treated as if they had just arrived.
 
 use std::sync::Arc;
 
@@ -16,24 +16,20 @@ use crate::node::snapshots::Meta;
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::storage::{HardState, StorageError, Stored, StoredRecord, Wal};
 
-/// State derived from storage.
 pub(crate) struct Restored {
     pub(crate) log: Log,
     pub(crate) sessionless: SessionlessDedup,
     pub(crate) wal: WalTracker,
 }
 
-/// What a [`Restoration`] needs next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Needed {
     /// A snapshot covering this entry, because the WAL starts right after it.
     Snapshot(LogIndex, Term),
-    /// The record of this entry.
     Entry(LogIndex, Term),
 }
 
 impl Needed {
-    /// Describes the data for log messages.
     pub(super) fn describe(self) -> String {
         match self {
             Self::Snapshot(index, _) => {
@@ -66,7 +62,8 @@ impl Restoration {
             let meta = Meta::of(info, Some(meta))?;
             log = meta.log_after(&config.membership);
             sessionless = meta.remembered(now, config.limits.sessionless);
-            // The node may have received the snapshot without ever seeing that term.
+            // The node may have received the snapshot without ever seeing the term in which it was
+            // committed.
             if meta.known_in > stored.hard_state.term {
                 guard!("restart-behind-snapshot-term");
                 stored.hard_state = HardState {
@@ -111,12 +108,11 @@ impl Restoration {
         &self.stored
     }
 
-    /// The log as restored so far.
     pub(crate) fn log(&self) -> &Log {
         &self.restored.log
     }
 
-    /// Whether there is any other member, past or present, to ask for lost data.
+    /// Whether there is another member, past or present, to ask for lost data.
     pub(crate) fn has_others(&self) -> bool {
         let mut members = self.log().membership().members.keys();
         members.any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
@@ -150,9 +146,8 @@ impl Restoration {
             .unwrap_or(0)
     }
 
-    /// Restores entries until the log is complete or one is unreadable.
-    ///
-    /// [`StorageError::OpenFiles`] is returned as an error, because it doesn't indicate damage.
+    /// Restores entries until the log is complete or one is unreadable. Running out of file
+    /// descriptors is an error, because it doesn't indicate damage.
     pub(crate) fn read(&mut self, now: Instant, wal: &mut dyn Wal) -> Result<(), StorageError> {
         self.restored.wal.measure_retained(&self.stored.log, wal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
@@ -160,15 +155,16 @@ impl Restoration {
             if let Err(error @ StorageError::OpenFiles(_)) = read {
                 return Err(error);
             }
+
             let records = self.readable(index, read);
-            if self.append(now, &records)? == 0 {
+            let appended = self.append(now, &records)?;
+            if appended == 0 {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Unwraps a WAL read, logging an error and treating it as no records.
     pub(crate) fn readable(
         &self,
         index: LogIndex,
@@ -195,7 +191,7 @@ impl Restoration {
             let Some(Needed::Entry(index, term)) = self.needed() else {
                 break;
             };
-            // This record was superseded by one that is lost.
+            // The WAL holds an older record for this index, and the one that replaced it is lost.
             if record.term != term {
                 guard!("restart-with-replaced-record");
                 break;
@@ -212,6 +208,7 @@ impl Restoration {
 
             let record = LogRecord::from_stored(now, index, record.clone())
                 .map_err(|error| self.explain(error))?;
+
             let Restored {
                 log,
                 sessionless,
@@ -254,18 +251,18 @@ impl Restoration {
         self.stored.hashes.remove_from(self.last + 1);
     }
 
-    /// Returns an empty placeholder log that starts after the last committed entry restored so far.
-    /// It provides the membership and settings needed to communicate during a repair.
+    /// Returns an empty placeholder log with the committed membership and settings restored so far,
+    /// which the node needs to communicate during a repair.
     pub(crate) fn interim(&self) -> Restored {
         let restored = self.log();
         let index = self
             .confirmed()
             .clamp(self.stored.snapshot_index(), restored.last());
-        let mut log = Log::after(
-            (index, restored.term_at(index).unwrap_or(0)),
-            restored.membership_at(index).clone(),
-        )
-        .with_settings(restored.settings_at(index).clone());
+        let term = restored.term_at(index).unwrap_or(0);
+        let membership = restored.membership_at(index).clone();
+
+        let mut log = Log::after((index, term), membership)
+            .with_settings(restored.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
 
         let sessionless = SessionlessDedup::new(self.config.limits.sessionless);

@@ -18,19 +18,16 @@ const STEPS_PER_PAUSE: u32 = 50;
 /// Minimum ratio of a pause to the preceding pass, not counting its disk waits.
 const PAUSE_RATIO: u32 = 10;
 
-/// Schedules scrub passes.
 #[derive(Debug)]
 pub(crate) struct Scrubber {
     config: Arc<NodeConfig>,
     /// When the next step is due. `None` while one is in flight, or if the node isn't durable.
     due: Option<Instant>,
-    /// `None` between passes.
     pass: Option<Pass>,
 }
 
 #[derive(Debug)]
 struct Pass {
-    /// Steps started so far.
     steps: u32,
     next: Step,
 }
@@ -57,11 +54,12 @@ impl Scrubber {
         }
     }
 
-    /// Starts the next step if it is due.
+    /// Starts the next step of the scrub if it is due.
     pub(crate) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
-        if self.due.take_if(|due| now >= *due).is_none() {
+        if self.due.is_none_or(|due| now < due) {
             return;
         }
+        self.due = None;
 
         let first_step = match newest {
             Some(info) if info.is_checkpoint() => Step::Tables,
@@ -96,7 +94,6 @@ impl Scrubber {
         out.snapshot_store(work);
     }
 
-    /// Completes a step over the tables, moving on to the WAL after the last one.
     pub(crate) fn handle_tables_step(&mut self, now: Instant, is_last: bool) {
         if is_last && let Some(pass) = &mut self.pass {
             pass.next = Step::Wal;
@@ -104,12 +101,10 @@ impl Scrubber {
         self.handle_step(now);
     }
 
-    /// Completes a step and schedules the next.
     pub(crate) fn handle_step(&mut self, now: Instant) {
         self.due = Some(now + self.config.timing.scrub_pause / STEPS_PER_PAUSE);
     }
 
-    /// Completes the final step and schedules the next pass.
     pub(crate) fn finish_pass(&mut self, now: Instant, out: &mut Outbox) {
         let Some(pass) = self.pass.take() else {
             self.handle_step(now);

@@ -1,5 +1,3 @@
-//! Tracks a node's saved states and the pins that keep them.
-
 use r2p2::Instant;
 
 use crate::id::LogIndex;
@@ -11,8 +9,8 @@ pub(super) const SNAPSHOTS_MAX: usize = 4;
 
 /// The states in the snapshot store.
 ///
-/// A state is removed unless it's the latest durable one or *pinned*. Pins by peers and backups
-/// expire, because their owners may vanish; the applier's doesn't.
+/// A state is kept only if it's the latest durable one or is *pinned*. Pins by peers and backups
+/// expire, because their owners may vanish.
 #[derive(Debug)]
 pub(super) struct Catalog {
     is_durable: bool,
@@ -25,7 +23,6 @@ pub(super) struct Catalog {
     damaged: Vec<SnapshotInfo>,
 }
 
-/// The owner of an expiring pin.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Pin {
     Peer,
@@ -87,7 +84,6 @@ impl Catalog {
             .map_or(0, |snapshot| snapshot.info.index)
     }
 
-    /// Index of the latest intact state, or 0.
     pub(super) fn newest_index(&self) -> LogIndex {
         self.checkpoint_index().max(self.snapshot_index())
     }
@@ -116,11 +112,11 @@ impl Catalog {
     }
 
     pub(super) fn pin(&mut self, id: u64, owner: Pin, until: Instant) {
-        if let Some(snapshot) = self
+        let snapshot = self
             .snapshots
             .iter_mut()
-            .find(|snapshot| snapshot.info.id == id)
-        {
+            .find(|snapshot| snapshot.info.id == id);
+        if let Some(snapshot) = snapshot {
             snapshot.pins[owner as usize] = until;
         }
     }
@@ -158,7 +154,8 @@ impl Catalog {
         }
 
         loop {
-            // A full catalog breaks a pin, because a peer may need a state newer than all of these.
+            // If the catalog is full, evict even a pinned snapshot, because a peer may need a newer
+            // one.
             let is_crowded_out =
                 |snapshot: &Snapshot| self.is_full() && snapshot.info.index < self.snapshot_index();
             let unused = self

@@ -8,7 +8,7 @@ use r2p2::Instant;
 use crate::id::{LogIndex, MemberId};
 use crate::storage::DiskSpace;
 
-/// Decides what fits on the disk. Without a measurement, everything does.
+/// Decides what fits on the disk. Space is unlimited until the first measurement.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     space: Option<DiskSpace>,
@@ -25,8 +25,8 @@ struct Hold {
     until: Instant,
 }
 
-/// A period of keeping nothing for others, after dropping it all. An immediate retry would use up
-/// the freed space and fail the same way.
+/// A period in which nothing is kept for peers or backups, after space ran out. An immediate retry
+/// would use up the freed space and fail again.
 #[derive(Clone, Copy, Debug)]
 struct Refusal {
     missing_bytes: u64,
@@ -38,7 +38,6 @@ impl Disk {
         self.space = Some(space);
     }
 
-    /// Returns the shortfall in bytes for writing `bytes` and staying above the floor.
     pub(crate) fn missing_above_floor(&self, bytes: u64) -> u64 {
         self.space.map_or(0, |space| space.missing_for(bytes))
     }
@@ -48,7 +47,7 @@ impl Disk {
             .map_or(0, |space| space.missing_above_reserve(bytes))
     }
 
-    /// Returns the shortfall in bytes for keeping anything for peers or backups.
+    /// Returns the bytes that must be freed to keep anything for peers or backups.
     pub(crate) fn missing_for_others(&self) -> u64 {
         let refused = self.refusal.map_or(0, |refusal| refusal.missing_bytes);
         self.missing_above_reserve(0).max(refused)
@@ -68,7 +67,6 @@ impl Disk {
         self.held
     }
 
-    /// The requested holds, granted or not.
     pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
         self.holds
             .iter()

@@ -37,10 +37,11 @@ pub(crate) const VERSION: u16 = 4;
 /// execute a late duplicate of an older one; clients that can't accept that use a session.
 pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 
-/// Length of the fixed fields before the membership.
 const HEAD_LEN: usize = 2 + 4 * 8;
 
 const REQUEST_LEN: usize = Address::LEN + 8 + 16;
+/// Size of the membership length, the settings length and the request count.
+const LENGTH_FIELDS_LEN: usize = 3 * size_of::<u32>();
 
 /// Metadata of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,7 +66,7 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Parses the metadata of the snapshot `info`, and checks that it belongs to that snapshot.
+    /// Parses metadata, and checks that it belongs to the snapshot `info`.
     pub(crate) fn of(info: &SnapshotInfo, meta: Option<&[u8]>) -> Result<Self, StorageError> {
         if let Some(found) = meta.and_then(version_of).filter(|found| *found != VERSION) {
             return Err(StorageError::Version {
@@ -92,24 +93,24 @@ impl Meta {
         limits: SessionlessDedupLimits,
     ) -> SessionlessDedup {
         let mut dedup = SessionlessDedup::new(limits);
-        let mut last = Instant::ZERO;
+        let mut ordered_at = Instant::ZERO;
         for (client, identity, age) in &self.sessionless {
             // Enforce oldest-first order even if the ages contradict it.
-            last = last.max(now - *age);
-            dedup.remember(last, *client, *identity);
+            ordered_at = ordered_at.max(now - *age);
+            dedup.remember(ordered_at, *client, *identity);
         }
         dedup
     }
 
     /// Returns the empty log that follows this snapshot.
     ///
-    /// It normally gets the snapshot's membership, because a node that joined later received
-    /// `configured` from the leader, with addresses that may differ from the log's. The exception
-    /// is the initial membership, which no entry records and whose addresses may have changed since
-    /// the snapshot.
+    /// The log gets the snapshot's membership, because a node that joined later received
+    /// `configured` from the leader, with addresses that may differ from the log's. Only the
+    /// initial membership comes from `configured`, since no entry records it and its addresses may
+    /// have changed.
     pub(crate) fn log_after(&self, configured: &Membership) -> Log {
-        let is_first = self.membership.epoch == 1 && configured.epoch == 1;
-        let membership = if is_first {
+        let is_initial = self.membership.epoch == 1 && configured.epoch == 1;
+        let membership = if is_initial {
             configured
         } else {
             &self.membership
@@ -124,66 +125,67 @@ impl Meta {
         let membership = self.membership.emit();
         let settings = self.settings.emit();
         let len = HEAD_LEN
-            + 12
+            + LENGTH_FIELDS_LEN
             + membership.len()
             + settings.len()
             + REQUEST_LEN * self.sessionless.len();
-        let mut to = Vec::with_capacity(len);
+        let mut buf = Vec::with_capacity(len);
 
-        to.put_u16(VERSION);
+        buf.put_u16(VERSION);
         for number in [
             self.index,
             self.term,
             self.known_in,
             self.log_time.as_nanos(),
         ] {
-            to.put_u64(number);
+            buf.put_u64(number);
         }
 
-        to.put_u32(membership.len() as u32);
-        to.put_slice(&membership);
-        to.put_u32(settings.len() as u32);
-        to.put_slice(&settings);
+        buf.put_u32(membership.len() as u32);
+        buf.put_slice(&membership);
+        buf.put_u32(settings.len() as u32);
+        buf.put_slice(&settings);
 
-        to.put_u32(self.sessionless.len() as u32);
+        buf.put_u32(self.sessionless.len() as u32);
         for (client, identity, age) in &self.sessionless {
-            to.put_slice(&client.to_bytes());
-            to.put_u64(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
-            to.put_u128(identity.0);
+            buf.put_slice(&client.to_bytes());
+            buf.put_u64(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
+            buf.put_u128(identity.0);
         }
 
-        to.into()
+        buf.into()
     }
 
     /// Parses metadata, returning `None` if it's malformed or in another format version.
-    pub fn parse(mut from: &[u8]) -> Option<Self> {
-        if !is_readable(from) {
+    pub fn parse(mut buf: &[u8]) -> Option<Self> {
+        if !is_readable(buf) {
             return None;
         }
 
-        from.advance(2);
-        let mut number = || from.try_get_u64().ok();
-        let index = number()?;
-        let term = number()?;
-        let known_in = number()?;
-        let log_time = number()?;
+        buf.advance(size_of_val(&VERSION));
+        let index = buf.try_get_u64().ok()?;
+        let term = buf.try_get_u64().ok()?;
+        let known_in = buf.try_get_u64().ok()?;
+        let log_time = buf.try_get_u64().ok()?;
 
-        let membership_len = from.try_get_u32().ok()? as usize;
-        let (membership, mut from) = from.split_at_checked(membership_len)?;
+        let membership_len = buf.try_get_u32().ok()? as usize;
+        let (membership, mut buf) = buf.split_at_checked(membership_len)?;
         let membership = Membership::parse(membership)?;
-        let settings_len = from.try_get_u32().ok()? as usize;
-        let (settings, mut from) = from.split_at_checked(settings_len)?;
+        let settings_len = buf.try_get_u32().ok()? as usize;
+        let (settings, mut buf) = buf.split_at_checked(settings_len)?;
         let settings = Settings::parse(settings)?;
 
-        let count = from.try_get_u32().ok()? as usize;
-        if from.len() != count.checked_mul(REQUEST_LEN)? || known_in < term {
+        let count = buf.try_get_u32().ok()? as usize;
+        if buf.len() != count.checked_mul(REQUEST_LEN)? || known_in < term {
             return None;
         }
 
         let sessionless = (0..count).map(|_| {
-            let client = Address::v6(from.try_get_u128().ok()?.into(), from.try_get_u16().ok()?);
-            let age = Duration::from_nanos(from.try_get_u64().ok()?);
-            Some((client, Digest(from.try_get_u128().ok()?), age))
+            let ip = buf.try_get_u128().ok()?;
+            let port = buf.try_get_u16().ok()?;
+            let age = Duration::from_nanos(buf.try_get_u64().ok()?);
+            let identity = Digest(buf.try_get_u128().ok()?);
+            Some((Address::v6(ip.into(), port), identity, age))
         });
         let sessionless = sessionless.collect::<Option<_>>()?;
         let log_time = Instant::from_nanos(log_time);
@@ -223,13 +225,13 @@ pub fn for_new_group(
         cluster,
         ..meta.settings
     };
-    let founded = Meta {
+    let new_meta = Meta {
         membership: membership.clone(),
         settings,
         sessionless: Vec::new(),
         ..meta
     };
-    Some((founded.emit(), membership, known_in))
+    Some((new_meta.emit(), membership, known_in))
 }
 
 /// Returns the id of the cluster that took a snapshot, or `None` if `meta` can't be parsed.
@@ -242,12 +244,12 @@ pub fn service_of_snapshot(meta: &[u8]) -> Option<Arc<Descriptor>> {
     Meta::parse(meta).map(|meta| meta.settings.service)
 }
 
-pub(crate) fn is_readable(from: &[u8]) -> bool {
-    version_of(from) == Some(VERSION)
+pub(crate) fn is_readable(meta: &[u8]) -> bool {
+    version_of(meta) == Some(VERSION)
 }
 
-pub(crate) fn version_of(mut from: &[u8]) -> Option<u16> {
-    from.try_get_u16().ok()
+pub(crate) fn version_of(mut meta: &[u8]) -> Option<u16> {
+    meta.try_get_u16().ok()
 }
 
 #[cfg(test)]

@@ -2,17 +2,8 @@
 //!
 //! The applier freezes its state at one index and keeps executing while the store writes a snapshot
 //! file, or a [checkpoint](crate::table) if the service has tables. Peers and backups can't read a
-//! checkpoint directly, so it's *exported* as a view on demand. See [`crate::snapshot`] for the
-//! format, and docs/internals/protocol/snapshots.md#tables.
-//!
-//! | Type | Decides |
-//! |---|---|
-//! | [`Snapshots`] | when to save or export the state, and which chunks to serve |
-//! | [`Catalog`] | which saved states to keep |
-//! | [`WalTracker`] | which entries the WAL may drop, and when its size pauses execution |
-//! | [`Pacer`] | when unsaved changes pause execution |
-//! | [`Disk`] | what fits on the disk |
-//! | [`Transfer`] | how this node fetches a snapshot |
+//! checkpoint directly, so it's *exported* as a view on demand. See
+//! docs/internals/protocol/snapshots.md#tables.
 
 mod catalog;
 mod disk;
@@ -51,23 +42,23 @@ use crate::storage::{DiskSpace, StorageError};
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
 
-/// Beyond this many wanted indexes we drop the second highest, which the highest covers.
+/// Limit on requested indexes. Beyond it, the second highest is dropped, since the highest covers
+/// it.
 const WANTED_MAX: usize = 16;
 
 /// An unfinished backup pins a view this many times longer than a peer, so that an operator can
 /// resume it.
 const UNFINISHED_BACKUP_PIN: u32 = 10;
 
-/// Saves the replicated state, and serves it to peers and backups.
 #[derive(Debug)]
 pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
     checkpoint_limits: SnapshotLimits,
     state: State,
-    /// Indexes that a snapshot must cover. A high one must not hide a low one, because a peer may
-    /// need its snapshot before it can help commit the higher index.
+    /// Indexes that a snapshot must cover. The highest alone isn't enough, because a peer may need
+    /// an earlier snapshot before it can help commit that index.
     wanted: BTreeSet<LogIndex>,
-    /// The running export. It reads all tables, so later checkpoints can't wait for it.
+    /// The running export. It reads all tables, which takes too long for checkpoints to wait.
     export: Option<Progress>,
     catalog: Catalog,
     wal: WalTracker,
@@ -85,7 +76,6 @@ enum State {
         progress: Progress,
         covered: Growth,
     },
-    /// The last save failed.
     Backoff {
         until: Instant,
     },
@@ -93,7 +83,6 @@ enum State {
     Suspended,
 }
 
-/// Progress of a save or export.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     index: LogIndex,
@@ -124,7 +113,6 @@ impl Snapshots {
         }
     }
 
-    /// Enables saving once the log is complete.
     pub(super) fn resume(&mut self, wal: WalTracker) {
         self.state = State::Idle;
         self.wal = wal;
@@ -132,16 +120,17 @@ impl Snapshots {
 
     /// Removes the snapshots superseded by the state we started from.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
-        // A checkpoint also supersedes a snapshot at its own index, but a listed one may be pinned
-        // and is left to `remove_unused`.
+        // A checkpoint also supersedes a snapshot at the same index. If that snapshot is in the
+        // catalog, it may be pinned, so leave it to `remove_unused`.
         let is_listed = self.kept().any(|info| info.index == started_from.index);
         let first_needed = if started_from.is_checkpoint() && !is_listed {
             started_from.index + 1
         } else {
             started_from.index
         };
-        let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
-        self.catalog.remove_before(first_needed.min(exported), out);
+        let export_index = self.export.map_or(LogIndex::MAX, |export| export.index);
+        self.catalog
+            .remove_before(first_needed.min(export_index), out);
     }
 
     /// The states that others can fetch, sorted by index.
@@ -164,7 +153,6 @@ impl Snapshots {
             .fold(self.catalog.newest_index(), LogIndex::max)
     }
 
-    /// Adds a state that the store has saved or received.
     pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
         self.catalog.insert(info);
         if self.config.durable {
@@ -175,7 +163,6 @@ impl Snapshots {
         }
     }
 
-    /// Expires pins, holds and the backoff.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         if matches!(self.state, State::Backoff { until } if now >= until) {
             self.state = State::Idle;
@@ -188,13 +175,14 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
+    /// Removes the saved states that no restart, reader, install or export needs.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
-            let is_installed = execution
+            let is_being_installed = execution
                 .installs()
                 .is_some_and(|installs| installs.contains(&index));
             // An export reads the store's latest state, which may be a snapshot received since.
-            is_installed || self.export.is_some_and(|export| index >= export.index)
+            is_being_installed || self.export.is_some_and(|export| index >= export.index)
         };
         self.catalog.remove_unused(now, is_in_use, out);
         verify!(
@@ -216,7 +204,6 @@ impl Snapshots {
         self.replace(info, out);
     }
 
-    /// Marks a snapshot as damaged, and requests a new one.
     pub(super) fn replace(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         out.counters_mut().snapshots_damaged += 1;
         self.catalog.mark_damaged(info);
@@ -270,7 +257,6 @@ impl Snapshots {
     }
 }
 
-/// Saving the state.
 impl Snapshots {
     /// Requests a snapshot that covers `index`, ending any backoff. Returns `false` if one exists.
     pub(super) fn want(&mut self, index: LogIndex) -> bool {
@@ -294,7 +280,6 @@ impl Snapshots {
         }
     }
 
-    /// Starts a save and an export, if they are due.
     #[inline]
     pub(super) fn advance(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         if !self.wanted.is_empty() {
@@ -310,16 +295,15 @@ impl Snapshots {
         }
     }
 
-    /// Whether the state at `index` should be saved.
     fn is_due(&self, now: Instant, index: LogIndex, log: &Log) -> bool {
         let has_tables = self.has_tables();
-        let saved = if has_tables {
+        let saved_index = if has_tables {
             self.catalog.checkpoint_index()
         } else {
             self.catalog.snapshot_index()
         };
 
-        let unsaved = saved + 1..=index;
+        let unsaved = saved_index + 1..=index;
         if unsaved.is_empty() {
             return false;
         }
@@ -327,13 +311,14 @@ impl Snapshots {
             return true;
         }
 
-        let has_grown = self.is_wal_due() || has_tables && self.pacer.is_checkpoint_due(now);
+        let has_grown = self.is_wal_due() || (has_tables && self.pacer.is_checkpoint_due(now));
         // After an upgrade, a restart must not depend on the previous version.
         let is_upgraded =
             unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
         // A received snapshot holds on to the space of all its rows until a checkpoint replaces it.
         let is_received = unsaved.contains(&self.catalog.snapshot_index());
         let is_damaged = unsaved.contains(&self.wal.damaged_up_to());
+
         self.config.durable && (has_grown || is_upgraded || is_received || is_damaged)
     }
 
@@ -341,7 +326,6 @@ impl Snapshots {
         self.wal.unsaved().reaches(self.limits(), 1)
     }
 
-    /// The limits for the kind of state that the store saves.
     fn limits(&self) -> &SnapshotLimits {
         if self.has_tables() {
             &self.checkpoint_limits
@@ -360,11 +344,12 @@ impl Snapshots {
         if !may_freeze(cx.raft.log(), execution) {
             return;
         }
+
         if !self.has_tables() {
             self.protect_reserve(cx.now, self.file_len(), cx.out);
-            // The state may have shrunk since the last snapshot, and nothing else can free the WAL,
-            // so once that's due we let the store decide what fits.
-            if self.catalog.is_full() || self.missing_for_file() > 0 && !self.is_wal_due() {
+            // Once the WAL is due for compaction, try even if our estimate doesn't fit. Only a
+            // snapshot can free the WAL, and the state may have shrunk.
+            if self.catalog.is_full() || (self.missing_for_file() > 0 && !self.is_wal_due()) {
                 return;
             }
         }
@@ -406,6 +391,7 @@ impl Snapshots {
         self.keep(now, info);
     }
 
+    /// Ends a save that didn't complete, and backs off if it failed with an error.
     pub(super) fn handle_not_saved(
         &mut self,
         now: Instant,
@@ -419,6 +405,7 @@ impl Snapshots {
             self.state = State::Idle;
             return;
         };
+
         self.state = State::Backoff {
             until: now + self.config.limits.snapshots.retry_after,
         };
@@ -442,7 +429,6 @@ impl Snapshots {
         }
     }
 
-    /// Records the applier's [`table_growth`](crate::applier::ApplyReport::table_growth).
     pub(super) fn handle_table_growth(&mut self, growth: u64) {
         if self.config.durable {
             self.pacer.set_growth(growth);
@@ -452,7 +438,8 @@ impl Snapshots {
     /// Whether entries may be dispatched, or must wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
-        // A halted service restarts from the latest state, which a running save is replacing.
+        // A halted service restarts from the latest saved state, so it has to wait for a running
+        // save.
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
@@ -462,6 +449,7 @@ impl Snapshots {
             }
             State::Backoff { .. } => execution.halted().is_none() && self.pacer.is_at_limit(),
         };
+
         if is_paused && !self.is_execution_paused {
             out.counters_mut().waits_for_checkpoints += 1;
         }
@@ -492,9 +480,7 @@ impl Snapshots {
     }
 }
 
-/// Exporting checkpoints.
 impl Snapshots {
-    /// Exports the checkpoint if it covers a wanted index.
     fn export_if_wanted(&mut self, execution: &Execution, out: &mut Outbox) {
         self.wanted
             .retain(|wanted| *wanted > self.catalog.snapshot_index());
@@ -511,11 +497,12 @@ impl Snapshots {
         }
     }
 
-    /// Whether the checkpoint covers `min` and may be offered. A view writes nothing, but needs the
-    /// reserve because it pins rows that later checkpoints replace.
-    fn can_export(&self, min: LogIndex, execution: &Execution) -> bool {
+    /// Whether the checkpoint covers `min_index` and may be offered. An export writes nothing, but
+    /// needs spare disk space because it pins rows that later checkpoints replace.
+    fn can_export(&self, min_index: LogIndex, execution: &Execution) -> bool {
         let mut trusted = execution.trusted(self.catalog.checkpoint().into_iter());
-        trusted.any(|checkpoint| checkpoint.index >= min) && self.disk.missing_for_others() == 0
+        trusted.any(|checkpoint| checkpoint.index >= min_index)
+            && self.disk.missing_for_others() == 0
     }
 
     /// Continues the export, or cancels it if disk space has run low.
@@ -540,7 +527,6 @@ impl Snapshots {
     }
 }
 
-/// The WAL.
 impl Snapshots {
     #[inline]
     pub(super) fn wal_mut(&mut self) -> &mut WalTracker {
@@ -555,6 +541,7 @@ impl Snapshots {
         if !self.wal.has_released() {
             return None;
         }
+
         let held = match self.disk.held() {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
@@ -569,13 +556,12 @@ impl Snapshots {
 
         let compacted = self.wal.compact(limit.min(newest));
         verify!(
-            compacted.is_none_or(|(index, _)| self.restorable().any(|it| it.index >= index)),
+            compacted.is_none_or(|(index, _)| self.restorable().any(|info| info.index >= index)),
             "the WAL drops only entries that a snapshot covers"
         );
         compacted
     }
 
-    /// Records that a received snapshot has replaced the whole log.
     pub(super) fn log_replaced(&mut self) {
         self.wal.cover(self.wal.unsaved(), &self.checkpoint_limits);
     }
@@ -622,10 +608,10 @@ impl Snapshots {
             return;
         }
 
-        let did_fit = self.missing_for_file() == 0;
+        let had_enough_space = self.missing_for_file() == 0;
         self.disk.set_space(space);
         self.protect_reserve(now, 0, out);
-        if did_fit && self.missing_for_file() > 0 {
+        if had_enough_space && self.missing_for_file() > 0 {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes = self.missing_for_file(),
                 "not enough disk space for the next snapshot, so the WAL cannot be compacted. Free \
@@ -640,7 +626,6 @@ impl Snapshots {
         self.disk.set_hold(from, hold.after, now + lifetime);
     }
 
-    /// Returns the shortfall in bytes for the next snapshot file.
     pub(super) fn missing_for_file(&self) -> u64 {
         if self.has_tables() || self.saving().is_some() {
             return 0;
@@ -657,7 +642,6 @@ impl Snapshots {
         }
     }
 
-    /// Estimates the disk space for the next snapshot file.
     fn file_len(&self) -> u64 {
         self.catalog
             .snapshots()
@@ -665,7 +649,8 @@ impl Snapshots {
             .map_or(0, transfer::space_for)
     }
 
-    /// Drops everything kept for others, unless `bytes` fit above the reserve.
+    /// Releases everything kept for peers and backups if writing `bytes` would cut into the disk
+    /// reserve.
     fn protect_reserve(&mut self, now: Instant, bytes: u64, out: &mut Outbox) {
         let missing_bytes = self.disk.missing_above_reserve(bytes);
         if missing_bytes == 0 {
@@ -695,7 +680,6 @@ impl Snapshots {
     }
 }
 
-/// Serving chunks to peers and backups.
 impl Snapshots {
     /// Whether `fetch` can't be satisfied without a new entry, as when a diverged node in an idle
     /// group needs a snapshot newer than its own state.
@@ -705,7 +689,10 @@ impl Snapshots {
         raft: &Consensus,
         execution: &Execution,
     ) -> bool {
-        fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
+        let wants_any_snapshot = fetch.id == 0;
+        wants_any_snapshot
+            && fetch.min == raft.log().last() + 1
+            && self.find(fetch, execution).is_none()
     }
 
     /// Starts reading the requested chunks, or replies that the snapshot is missing.
@@ -745,6 +732,7 @@ impl Snapshots {
         }
     }
 
+    /// Starts reading chunk `number` of snapshot `id` for a backup, and keeps the snapshot pinned.
     pub(super) fn read_for_operator(
         &mut self,
         now: Instant,
@@ -772,7 +760,7 @@ impl Snapshots {
         self.start_read(to, id, number, out);
     }
 
-    /// Returns `false` if too many reads are in flight, in which case the reader has to retry.
+    /// Starts reading a chunk. Returns `false` if too many reads are in flight.
     fn start_read(&mut self, to: Reader, id: u64, number: u64, out: &mut Outbox) -> bool {
         if self.reads >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
@@ -783,6 +771,7 @@ impl Snapshots {
         true
     }
 
+    /// Sends a chunk that the store has read, unless its snapshot may hold a diverged state.
     pub(super) fn send_chunk(
         &mut self,
         to: Reader,
@@ -796,8 +785,10 @@ impl Snapshots {
             self.refuse_chunk(to, info.id, cx);
             return;
         }
+
         self.reads = self.reads.saturating_sub(1);
         cx.counters().snapshot_chunks_sent += 1;
+
         match to {
             Reader::Peer(to) => {
                 cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
@@ -895,8 +886,8 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     // The metadata needs the entries around the index, which may not be in memory during a replay.
     let is_in_memory = index + 1 >= log.first();
 
-    // An unverified snapshot would remove the entries from which the previous build could restore
-    // the state.
+    // Saving an unverified state would compact the entries that the previous build needs to restore
+    // it.
     is_in_memory
         && !guard!("snapshot-of-unsound-state", !execution.is_sound())
         && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
@@ -907,6 +898,7 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
         )
 }
 
+/// Builds the metadata for a snapshot at `index`.
 fn meta_at(now: Instant, index: LogIndex, term: Term, raft: &Consensus, bodies: &Bodies) -> Meta {
     let log = raft.log();
     assert!(
@@ -918,9 +910,10 @@ fn meta_at(now: Instant, index: LogIndex, term: Term, raft: &Consensus, bodies: 
         "no snapshot is taken before the first settings"
     );
 
-    // Later entries may still be replaced, and their requests would then wrongly count as ordered.
+    // Leave out the requests of later entries. Those entries may still be replaced, and their
+    // requests would then wrongly count as ordered.
     let later: BTreeSet<_> = (index + 1..=log.last())
-        .filter_map(|at| log.get(at))
+        .filter_map(|later_index| log.get(later_index))
         .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())
         .map(|record| record.entry.request.identity)
         .collect();

@@ -18,14 +18,18 @@ const WINDOW_AT_START: u64 = 32;
 const WINDOW_MIN: u64 = 4;
 const WINDOW_MAX: u64 = 256;
 
+/// Share of the remaining allowance that is held back when a checkpoint starts.
+const WITHHELD_SHARE: f64 = 0.75;
+/// Added to the last checkpoint's duration, so that the expected duration is never zero.
+const DURATION_MARGIN_S: f64 = 0.01;
+
 /// Throttles execution to the speed at which checkpoints are written.
 ///
-/// While a checkpoint runs, a quarter of the remaining allowance is available immediately, and the
-/// rest is released ever more slowly. With a fixed limit, execution would run at full speed and
-/// then stall.
+/// The limit on unsaved changes rises gradually during a checkpoint. With a fixed limit, execution
+/// would run at full speed and then stall.
 ///
-/// A checkpoint queues behind the dispatched entries, and a small request may change many rows, so
-/// the applier gets only a *window* of entries whose changes should fit in one checkpoint.
+/// A checkpoint queues behind the dispatched entries, and a small request may change many rows. The
+/// applier therefore gets only a *window* of entries, whose changes should fit in one checkpoint.
 #[derive(Debug)]
 pub(super) struct Pacer {
     /// Bytes of changes that trigger a checkpoint.
@@ -33,7 +37,6 @@ pub(super) struct Pacer {
     /// The applier's latest [`table_growth`](crate::applier::ApplyReport::table_growth).
     growth: u64,
     saved_growth: u64,
-    /// When the latest save started.
     started: Instant,
     unsaved_at_start: u64,
     last_duration: Duration,
@@ -80,7 +83,7 @@ impl Pacer {
 
     /// Adapts the window to the entries applied since the last call, and returns it.
     ///
-    /// It's unbounded until a table has grown, because [`WINDOW_MAX`] would throttle a service
+    /// [`WINDOW_MAX`] applies only once a table has grown, because it would throttle a service
     /// without tables. The first entries that change a table may therefore overfill a checkpoint.
     #[inline]
     pub(super) fn adapt_window(&mut self, applied: LogIndex) -> u64 {
@@ -92,9 +95,12 @@ impl Pacer {
         // At most double, since a snapshot can advance the index by any amount.
         self.window = self.window.saturating_add(entries.min(self.window));
         if self.growth > 0 {
-            let per_entry = ((self.growth - self.measured_growth) / entries).max(1);
-            let fitting = self.threshold / per_entry;
-            self.window = self.window.min(fitting).clamp(WINDOW_MIN, WINDOW_MAX);
+            let bytes_per_entry = ((self.growth - self.measured_growth) / entries).max(1);
+            let entries_per_checkpoint = self.threshold / bytes_per_entry;
+            self.window = self
+                .window
+                .min(entries_per_checkpoint)
+                .clamp(WINDOW_MIN, WINDOW_MAX);
         }
 
         self.measured_index = applied;
@@ -108,13 +114,14 @@ impl Pacer {
         self.tick(now);
     }
 
-    /// Raises the limit.
+    /// Raises the limit on unsaved changes, ever more slowly as the checkpoint takes longer.
     pub(super) fn tick(&mut self, now: Instant) {
         let unsaved_max = self.threshold.saturating_mul(UNSAVED_MAX);
-        let usual = self.last_duration.as_secs_f64() + 0.01;
-        let elapsed = now.since(self.started).as_secs_f64();
         let allowance = unsaved_max.saturating_sub(self.unsaved_at_start) as f64;
-        let withheld = allowance * 0.75 * usual / (usual + elapsed);
+
+        let expected_s = self.last_duration.as_secs_f64() + DURATION_MARGIN_S;
+        let elapsed_s = now.since(self.started).as_secs_f64();
+        let withheld = allowance * WITHHELD_SHARE * expected_s / (expected_s + elapsed_s);
         self.limit = unsaved_max - withheld as u64;
     }
 

@@ -1,13 +1,11 @@
 //! Downloads a snapshot from one source at a time, trying followers before the leader.
 //!
-//! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also covers those being
-//! written. A chunk is requested again when it's overtaken or times out. If a source is silent or
-//! doesn't have the snapshot, the transfer continues from the next one. It starts over with another
-//! snapshot only if no source has the current one, or the one that does stays silent too long. The
-//! store verifies the complete snapshot.
+//! A [`ChunkWindow`] limits the chunks in flight, and those that are overtaken or time out are
+//! requested again. If a source is silent or doesn't have the snapshot, the transfer continues from
+//! the next one. It starts over with another snapshot only if no source can supply the current one.
 //!
-//! A transfer needs enough disk space to start. While it and the catch-up after it make progress,
-//! all members hold the log after the snapshot, so a leader change loses nothing.
+//! As long as the transfer or the catch-up after it makes progress, all members hold the log after
+//! the snapshot, so a leader change loses nothing.
 //!
 //! See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
 
@@ -32,27 +30,22 @@ use crate::snapshot::{
 };
 use crate::table::EARLY_CHUNKS_MAX;
 
-/// Limits the chunks in flight from a source that missed its last deadline.
+/// Limit on chunks in flight from a source that has just timed out.
 const PROBE: usize = 2;
 
-/// Consecutive timeouts tolerated before switching sources.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// How often to poll a source that's still taking its snapshot, which takes about seven seconds.
-/// After that its disk may be stuck, so we try another. Progress reports lower the count.
+/// Polls of a source that's still taking its snapshot (about 7 s in total) before we assume that
+/// its disk is stuck and try another. Progress reports lower the count.
 const POLLS_MAX: u32 = 32;
 
-/// Cap on the poll limit, about a minute's worth.
-///
-/// The limit doubles whenever all sources were too slow. Otherwise each one's snapshot would be
-/// stale by the time we came back to it.
+/// Cap on the poll limit (about a minute). The limit doubles whenever all sources were too slow.
+/// Otherwise each source's snapshot would be stale by the time we came back to it.
 const POLLS_CEILING: u32 = 8 * POLLS_MAX;
 
-/// Bounds on the timeout for a chunk.
 const WAIT_MIN: Duration = Duration::from_millis(4);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum interval between polls of a source that's taking a snapshot.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Pause after trying all sources without success.
@@ -76,13 +69,11 @@ pub(crate) struct Transfer {
     config: Arc<NodeConfig>,
     receiver: Option<Receiver>,
     catching_up: Option<CatchUp>,
-    /// When the transfer or catch-up last made progress.
     progress_at: Instant,
     /// When to repeat our hold, if we have one.
     repeat_hold_at: Option<Instant>,
 }
 
-/// Catching up with the log after a transfer.
 #[derive(Clone, Copy, Debug)]
 struct CatchUp {
     since: Instant,
@@ -122,6 +113,7 @@ impl Transfer {
         let Some(leader) = cx.raft.other_leader() else {
             return;
         };
+
         let is_too_old = |chunks: &Chunks| chunks.info.index < min;
         if self.chunks().is_some_and(is_too_old) {
             cx.counters().snapshot_transfers_abandoned += 1;
@@ -131,14 +123,14 @@ impl Transfer {
         let sources = self.sources(leader, members, cx.raft);
         match &mut self.receiver {
             Some(receiver) => {
-                // The snapshot in progress may now be too old, so renew our hold. Otherwise it
-                // would lapse after a slow start, and every later snapshot would be too old by the
-                // time it's ready.
+                // If the snapshot that the source is taking is now too old, count that as progress
+                // to keep our hold alive. Otherwise the hold would lapse, and every later snapshot
+                // would also be too old by the time it's ready.
                 if min > receiver.min && receiver.polls > 0 {
                     self.progress_at = cx.now;
                 }
-                // This may be lower than under an earlier leader, whose log started later. The
-                // current leader may be unable to take a newer snapshot until we help it commit.
+                // The minimum may decrease after a leader change. We must accept that, because the
+                // new leader may be unable to take a newer snapshot until we help it commit.
                 receiver.min = min;
                 receiver.set_sources(sources);
             }
@@ -185,7 +177,6 @@ impl Transfer {
         receiver.set_sources(members.to_vec());
     }
 
-    /// Returns when to call [`Self::advance`] next.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.receiver.as_ref()?.next_due()
     }
@@ -207,6 +198,8 @@ impl Transfer {
         self.fill_window(now, raft.term(), cx.out);
     }
 
+    /// Validates a received chunk and passes it to the store. The first chunk from a source
+    /// determines which snapshot we download.
     pub(crate) fn handle_chunk(
         &mut self,
         from: MemberId,
@@ -226,7 +219,8 @@ impl Transfer {
             return;
         };
 
-        // Check the metadata version in the first chunk, rather than after the whole transfer.
+        // Check the metadata version in the first chunk, rather than after the whole transfer. The
+        // metadata follows its 4-byte length.
         let is_readable = number != 0 || chunk.bytes.get(4..).is_some_and(super::meta::is_readable);
         let is_damaged = chunk_checksum(number, &chunk.bytes) != chunk.checksum;
         if is_damaged || chunk.bytes.len() != info.chunk_len(number) || number >= info.chunks() {
@@ -234,9 +228,9 @@ impl Transfer {
             return;
         }
 
-        let is_of_source = receiver.source() == Some(from);
+        let is_from_source = receiver.source() == Some(from);
         if receiver.chunks.is_none() {
-            if !is_of_source
+            if !is_from_source
                 || !is_readable
                 || guard!(
                     "offered-snapshot-too-old",
@@ -274,13 +268,19 @@ impl Transfer {
             );
             receiver.chunks = None;
             cx.out.snapshot_store(SnapshotStoreWork::Abandon);
-            self.change_source(now, true, cx.out);
+            let is_missing = true;
+            self.change_source(now, is_missing, cx.out);
             return;
         }
 
-        if guard!("chunk-of-other-snapshot", chunks.info != info)
-            || !chunks.window.awaits(number) && !chunks.again.remove(&number)
-        {
+        if guard!("chunk-of-other-snapshot", chunks.info != info) {
+            cx.counters().snapshot_chunks_ignored_unexpected += 1;
+            return;
+        }
+
+        // A chunk that is queued for a retry has merely arrived late.
+        let was_requested = chunks.window.awaits(number) || chunks.again.remove(&number);
+        if !was_requested {
             cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
         }
@@ -288,7 +288,7 @@ impl Transfer {
         cx.counters().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
         chunks.last_received = Some(LastChunk { from, at: now });
-        if !is_of_source {
+        if !is_from_source {
             chunks.window.forget(number);
         }
 
@@ -302,6 +302,8 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
+    /// Handles a source's reply that it has no snapshot, by waiting if it is taking one and trying
+    /// the next source otherwise.
     pub(crate) fn handle_missing(
         &mut self,
         from: MemberId,
@@ -321,8 +323,10 @@ impl Transfer {
         if missing.soon && missing.written > receiver.written {
             self.progress_at = cx.now;
         }
-        if !missing.soon || !receiver.waits_for_source(cx.now, missing.written) {
-            self.change_source(cx.now, !missing.soon, cx.out);
+        let should_wait = missing.soon && receiver.waits_for_source(cx.now, missing.written);
+        if !should_wait {
+            let is_missing = !missing.soon;
+            self.change_source(cx.now, is_missing, cx.out);
         }
         self.advance(execution, cx);
     }
@@ -339,13 +343,15 @@ impl Transfer {
             return;
         };
 
-        if chunks.writing.remove(&number) && matches!(received, Received::Refused(_)) {
+        let was_writing = chunks.writing.remove(&number);
+        if was_writing && matches!(received, Received::Refused(_)) {
             cx.counters().snapshot_chunks_ignored_damaged += 1;
             chunks.again.insert(number);
         }
         self.advance(execution, cx);
     }
 
+    /// Discards the download after the store has run out of space, and waits for more.
     pub(crate) fn handle_out_of_space(
         &mut self,
         now: Instant,
@@ -356,16 +362,13 @@ impl Transfer {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        if receiver
-            .chunks
-            .take_if(|chunks| chunks.info == info)
-            .is_none()
-        {
+        let discarded = receiver.chunks.take_if(|chunks| chunks.info == info);
+        if discarded.is_none() {
             return;
         }
 
         self.wait_for_space(now, info, disk, out);
-        // The measurement was wrong or is stale, so don't trust it for a while.
+        // The disk measurement said that the snapshot would fit, so don't trust it for a while.
         if let Some(receiver) = &mut self.receiver {
             receiver.check_space_at = now + self.config.limits.snapshots.retry_after;
         }
@@ -391,7 +394,6 @@ impl Transfer {
         receiver.pause_until(now + self.config.limits.snapshots.retry_after * SIZE_RECHECK_AFTER);
     }
 
-    /// Returns the shortfall in bytes for the snapshot that we need.
     pub(crate) fn missing_space(&self, disk: &Disk) -> u64 {
         self.receiver
             .as_ref()
@@ -409,7 +411,7 @@ impl Transfer {
     ) -> Option<Hold> {
         let now = cx.now;
         let commit = cx.raft.commit();
-        let missing = self.missing_space(disk);
+        let missing_bytes = self.missing_space(disk);
 
         self.catching_up
             .take_if(|catch_up| execution.up_to_date_at() >= Some(catch_up.since));
@@ -419,9 +421,10 @@ impl Transfer {
             catch_up.commit = commit;
             self.progress_at = now;
         }
-        let needs_after = match &mut self.receiver {
+
+        let hold_after = match &mut self.receiver {
             Some(receiver) if receiver.needed_space.is_some() => {
-                if missing == 0 && now >= receiver.check_space_at {
+                if missing_bytes == 0 && now >= receiver.check_space_at {
                     receiver.needed_space = None;
                     self.progress_at = now;
                     receiver.pause_until(now);
@@ -437,7 +440,7 @@ impl Transfer {
 
         let has_progress =
             now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
-        if needs_after.is_none() || !has_progress {
+        if hold_after.is_none() || !has_progress {
             // Release our hold, if we have one.
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
@@ -446,7 +449,7 @@ impl Transfer {
             return None;
         }
         self.repeat_hold_at = Some(now + HOLD_EVERY);
-        Some(Hold { after: needs_after })
+        Some(Hold { after: hold_after })
     }
 
     /// Handles a failed verification, by requesting missing chunks again or restarting from another
@@ -469,7 +472,8 @@ impl Transfer {
             _ => {
                 cx.counters().snapshot_transfers_abandoned += 1;
                 receiver.chunks = None;
-                self.change_source(cx.now, true, cx.out);
+                let is_missing = true;
+                self.change_source(cx.now, is_missing, cx.out);
             }
         }
         self.advance(execution, cx);
@@ -522,8 +526,8 @@ impl Transfer {
         self.receiver.as_mut()?.chunks.as_mut()
     }
 
-    /// Orders the sources, with the busy leader last. The first depends on our seed, to spread the
-    /// load.
+    /// Lists the members to download from. The leader comes last because it is busy, and the others
+    /// are rotated by our seed to spread the load.
     fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
         let mut sources: Vec<MemberId> = members
             .iter()
@@ -559,19 +563,23 @@ impl Transfer {
         is_obsolete && !is_sealing
     }
 
-    /// Starts the next attempt, after a timeout or a pause.
+    /// Handles an expired timeout or pause. If no download has started yet, asks the current source
+    /// for any snapshot that is new enough.
     fn attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        if !std::mem::take(&mut receiver.is_paused) {
+
+        let was_paused = std::mem::take(&mut receiver.is_paused);
+        if !was_paused {
             receiver.failed();
             if let Some(chunks) = &mut receiver.chunks {
                 let lost = chunks.window.take_all(now);
                 out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(lost);
             }
             if receiver.attempts > ATTEMPTS_MAX {
-                self.change_source(now, false, out);
+                let is_missing = false;
+                self.change_source(now, is_missing, out);
             }
         }
 
@@ -580,7 +588,7 @@ impl Transfer {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        if receiver.is_paused && now < receiver.ask_at || receiver.chunks.is_some() {
+        if (receiver.is_paused && now < receiver.ask_at) || receiver.chunks.is_some() {
             return;
         }
 
@@ -632,13 +640,13 @@ impl Transfer {
             return;
         }
 
-        let is_first = chunks.window.in_flight() == 0;
+        let was_idle = chunks.window.in_flight() == 0;
         for number in &numbers {
             chunks.window.ask(now, *number);
         }
         let id = chunks.info.id;
         let min = receiver.min;
-        if is_first {
+        if was_idle {
             receiver.asked(now);
         }
 
@@ -654,8 +662,8 @@ impl Transfer {
         }
     }
 
-    /// Switches sources, and starts over if none has the snapshot any more. `is_missing` means that
-    /// the current one doesn't.
+    /// Switches to the next source, and discards the download if no source has the snapshot
+    /// anymore. `is_missing` is set if the current source doesn't have it.
     fn change_source(&mut self, now: Instant, is_missing: bool, out: &mut Outbox) {
         out.counters_mut().snapshot_sources_changed += 1;
         let Some(receiver) = &mut self.receiver else {
@@ -669,9 +677,14 @@ impl Transfer {
                 .take_if(|last| is_missing && Some(last.from) == source);
         }
 
-        let is_lost = receiver.next_source(now, is_missing)
-            && !receiver.waits_for_silent_source(now, self.config.limits.snapshots.keep_after_use);
-        if is_lost && receiver.chunks.take().is_some() {
+        let is_missing_everywhere = receiver.next_source(now, is_missing);
+        let silence_max = self.config.limits.snapshots.keep_after_use;
+        if !is_missing_everywhere || receiver.waits_for_silent_source(now, silence_max) {
+            return;
+        }
+
+        let discarded = receiver.chunks.take();
+        if discarded.is_some() {
             // Rotate the first source, since one may keep offering a damaged snapshot.
             receiver.restarts += 1;
             receiver.at = receiver.restarts % receiver.sources.len().max(1);
@@ -681,12 +694,11 @@ impl Transfer {
     }
 }
 
-/// Estimates a snapshot's disk space in bytes, including its index and checksums.
+/// The extra eighth covers the snapshot's index and checksums.
 pub(super) fn space_for(info: SnapshotInfo) -> u64 {
     info.len.saturating_add(info.len / 8)
 }
 
-/// The lowest index of a snapshot that this node can use.
 fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
     if divergence.diverged_at().is_some() {
@@ -699,35 +711,29 @@ fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
 /// Decides which source to ask for which chunks, and when.
 #[derive(Debug)]
 struct Receiver {
-    /// The index that the snapshot must cover.
     min: LogIndex,
     sources: Vec<MemberId>,
-    /// Position of the current source in `sources`.
     at: usize,
     restarts: usize,
     /// Consecutive sources tried without success.
     failed_sources: usize,
     /// Whether any source in this round reported the snapshot missing.
     is_missing: bool,
-    /// Consecutive timeouts of the current source.
     attempts: u32,
     /// How often the current source has replied that it's still taking its snapshot.
     polls: u32,
-    /// The most bytes that the current source has reported written.
     written: u64,
-    /// Limit on `polls` for this round.
     polls_max: u32,
-    /// Sources that reached `polls_max` in this round.
+    /// Sources that reached the poll limit in this round.
     slow: usize,
     rtt: RoundTrip,
     wait: Duration,
-    /// When the next attempt is due.
     ask_at: Instant,
     /// When we last asked for any sufficiently new snapshot, rather than a specific one.
     asked_at: Instant,
     /// Whether a request to the current source has timed out, which makes replies ambiguous.
     has_retransmitted: bool,
-    /// Whether requests are paused until `ask_at`.
+    /// Whether requests are paused until the next attempt.
     is_paused: bool,
     /// Bytes of disk space that we're waiting for.
     needed_space: Option<u64>,
@@ -794,12 +800,10 @@ impl Receiver {
         self.sources.get(self.at).copied()
     }
 
-    /// Starts the timeout for a request.
     fn asked(&mut self, now: Instant) {
         self.ask_at = now + self.wait;
     }
 
-    /// Records that the source has sent a chunk.
     fn answered(&mut self, now: Instant, round_trip: Option<Duration>) {
         if let Some(round_trip) = round_trip {
             self.rtt.answered(round_trip, false);
@@ -819,7 +823,8 @@ impl Receiver {
     /// it.
     fn waits_for_source(&mut self, now: Instant, written: u64) -> bool {
         if written > self.written {
-            // Don't reset to zero, so that polls stay infrequent.
+            // The source is making progress, so give it more time. Resetting the count to zero
+            // would make the polls frequent again.
             self.polls = self.polls.min(POLLS_MAX / 4);
             self.written = written;
         }
@@ -847,12 +852,9 @@ impl Receiver {
             return false;
         };
 
-        let patience = last
-            .at
-            .since(chunks.began)
-            .max(SILENCE_MIN)
-            .min(silence_max);
-        self.sources.contains(&last.from) && now.since(last.at) < patience
+        let download_time = last.at.since(chunks.began);
+        let timeout = download_time.max(SILENCE_MIN).min(silence_max);
+        self.sources.contains(&last.from) && now.since(last.at) < timeout
     }
 
     fn pause_until(&mut self, until: Instant) {
@@ -880,8 +882,8 @@ impl Receiver {
         self.is_missing |= is_missing;
 
         if let Some(chunks) = &mut self.chunks {
-            let asked = chunks.window.change_source(chunks.max);
-            chunks.ask_again(asked);
+            let in_flight = chunks.window.change_source(chunks.max);
+            chunks.ask_again(in_flight);
         }
         self.rtt = initial_rtt();
         self.has_retransmitted = false;
@@ -893,7 +895,8 @@ impl Receiver {
         }
 
         self.failed_sources = 0;
-        if std::mem::take(&mut self.slow) >= self.sources.len() {
+        let slow_sources = std::mem::take(&mut self.slow);
+        if slow_sources >= self.sources.len() {
             self.polls_max = (self.polls_max * 2).min(POLLS_CEILING);
         }
         self.pause_until(now + ROUND_PAUSE);
@@ -910,15 +913,12 @@ struct Chunks {
     info: SnapshotInfo,
     /// The first chunk that hasn't been requested yet.
     next: u64,
-    /// Limit on chunks in flight or being written.
+    /// Includes the chunks that are being written.
     max: usize,
     window: ChunkWindow,
-    /// Chunks to request again.
     again: BTreeSet<u64>,
     writing: BTreeSet<u64>,
-    /// Whether the store is verifying the complete snapshot.
     is_sealing: bool,
-    /// When the first chunk was requested.
     began: Instant,
     /// Cleared when its sender reports the snapshot missing.
     last_received: Option<LastChunk>,
@@ -931,8 +931,9 @@ struct LastChunk {
 }
 
 impl Chunks {
-    /// Starts with the first window in flight, since the request at `asked_at` covered it. If that
-    /// was retransmitted, these chunks give no round-trip sample.
+    /// Starts a download. The initial request at `asked_at` already covered the first window, so
+    /// those chunks count as in flight. They yield no round-trip sample if that request was
+    /// retransmitted.
     fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
         let next = info.chunks().min(window.available() as u64);
@@ -942,6 +943,7 @@ impl Chunks {
         for number in 0..next {
             window.ask(asked_at, number);
         }
+
         Self {
             info,
             next,
@@ -959,17 +961,17 @@ impl Chunks {
         self.window.in_flight() + self.writing.len()
     }
 
-    /// Queues chunks to be requested again, and returns how many.
     fn ask_again(&mut self, numbers: Vec<u64>) -> u64 {
         self.again.extend(&numbers);
         numbers.len() as u64
     }
 
-    /// Returns up to `count` chunks to request next.
+    /// Takes up to `count` chunk numbers to request next, starting with the retries.
     fn take(&mut self, count: usize) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.again.iter().copied().take(count).collect();
 
-        // Tables are written in order, so chunks after a missing one wait in memory.
+        // Tables are written in order, so chunks after a missing one wait in memory. Limit how far
+        // ahead we get.
         let outstanding = [
             self.again.first().copied(),
             self.window.lowest(),
@@ -977,6 +979,7 @@ impl Chunks {
         ];
         let first_missing = outstanding.into_iter().flatten().fold(self.next, u64::min);
         let end = self.info.chunks().min(first_missing + EARLY_CHUNKS_MAX);
+
         for number in &numbers {
             self.again.remove(number);
         }

@@ -1,12 +1,10 @@
 //! Repairs damage found at startup, following "Protocol-Aware Recovery for Consensus-Based Storage"
 //! (FAST 2018). See docs/internals/protocol/restart.md.
 //!
-//! Storage knows the term of every entry, even an unreadable one. Since index and term identify an
-//! entry, any member that has it can supply it, and no leader is needed.
-//!
-//! [`Repair`] restores the log in order, from the WAL where it is readable and otherwise from the
-//! members. Until it is done, the node neither steps Raft nor executes. It only introduces itself
-//! and serves the entries it has ([`RepairSource`]).
+//! Storage knows the term of every entry, even an unreadable one. Index and term identify an entry,
+//! so any member can supply it and no leader is needed. [`Repair`] restores the log in order,
+//! reading from the WAL where it can and asking the members otherwise. Meanwhile the node neither
+//! steps Raft nor executes.
 //!
 //! | Reply | Action |
 //! |---|---|
@@ -15,11 +13,8 @@
 //! | Proof that it was never committed | Drop it and all later entries |
 //! | Anything else, or none | Retry, and log what is missing |
 //!
-//! # Invariants
-//!
-//! - The node never votes or acknowledges without an entry it once acknowledged, unless no leader
-//!   can ever count that acknowledgement.
-//! - The repair ends only once the repaired log is persisted.
+//! The node never votes or acknowledges without an entry it once acknowledged, unless no leader can
+//! ever count that acknowledgement. The repair ends only once the repaired log is persisted.
 
 mod search;
 mod source;
@@ -48,7 +43,6 @@ pub(crate) use self::source::RepairSource;
 /// Maximum number of repaired WAL batches in flight before the repair pauses.
 const BATCHES_MAX: u64 = 64;
 
-/// An ongoing repair. See the [module documentation](self).
 pub(crate) struct Repair {
     config: Arc<NodeConfig>,
     restoration: Restoration,
@@ -102,12 +96,10 @@ impl Repair {
         })
     }
 
-    /// The state found in storage, including the terms of lost entries.
     pub(crate) fn stored(&self) -> &Stored {
         self.restoration.stored()
     }
 
-    /// Describes the lost data that the repair needs next.
     pub(crate) fn lost_data(&self) -> Option<String> {
         self.restoration.needed().map(Needed::describe)
     }
@@ -127,7 +119,6 @@ impl Repair {
         }
     }
 
-    /// When [`Self::advance`] will next query the members.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.search.as_ref().map(Search::next_due)
     }
@@ -141,15 +132,17 @@ impl Repair {
         transfer: &mut Transfer,
         out: &mut Outbox,
     ) -> bool {
-        let in_flight = self.last_batch.saturating_sub(replica.persisted_batch());
-        let needed = match self.restoration.needed() {
-            Some(needed) if !self.is_abandoned => needed,
-            _ => return self.reading.is_none() && !guard!("repair-not-persisted", in_flight > 0),
+        let unpersisted_batches = self.last_batch.saturating_sub(replica.persisted_batch());
+        let Some(needed) = self.restoration.needed().filter(|_| !self.is_abandoned) else {
+            return self.reading.is_none()
+                && !guard!("repair-not-persisted", unpersisted_batches > 0);
         };
 
         match (&mut self.search, needed) {
             (Some(search), _) => {
-                if search.ask_if_due(now, peers.sources(), replica.raft().term(), out) {
+                let term = replica.raft().term();
+                let needs_snapshot = search.ask_if_due(now, peers.sources(), term, out);
+                if needs_snapshot {
                     transfer.repair(now, search.index(), peers.sources());
                 }
             }
@@ -158,7 +151,7 @@ impl Repair {
                 transfer.repair(now, self.position(), peers.sources());
             }
             (None, Needed::Entry(first, _))
-                if self.reading.is_none() && in_flight < BATCHES_MAX =>
+                if self.reading.is_none() && unpersisted_batches < BATCHES_MAX =>
             {
                 self.reading = Some(first);
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
@@ -193,6 +186,8 @@ impl Repair {
         }
     }
 
+    /// Handles a member's reply by storing the entries that it supplies, or by truncating the log
+    /// if the lost entry was never committed.
     pub(crate) fn handle_reply(
         &mut self,
         now: Instant,
@@ -221,13 +216,13 @@ impl Repair {
             } => {
                 // The member's log may differ after the requested entry, so keep only what fits.
                 _ = self.restoration.append(now, &records);
-                let count = (self.restoration.log().last() + 1 - first) as usize;
-                if count == 0 {
+                let appended = (self.restoration.log().last() + 1 - first) as usize;
+                if appended == 0 {
                     out.counters_mut().repair_replies_ignored += 1;
                     return;
                 }
-                if count != records.len() {
-                    records.truncate(count);
+                if appended != records.len() {
+                    records.truncate(appended);
                     rest = Vec::new();
                 }
 
@@ -235,7 +230,7 @@ impl Repair {
                     member: from,
                     partial: rest,
                 });
-                out.counters_mut().entries_repaired += count as u64;
+                out.counters_mut().entries_repaired += appended as u64;
                 if !mutated!(RepairNotStored) {
                     self.last_batch = replica.store_repaired(first, records);
                 }
@@ -268,9 +263,6 @@ impl Repair {
     ///
     /// Nothing is written yet. The recovery entry replaces the damaged suffix in a single batch, so
     /// a crash can't leave a voter of the old cluster that has forgotten acknowledged entries.
-    ///
-    /// Fails if the snapshot or tables are lost, if the intact entries don't make this node a
-    /// member, or while more intact entries may still be read from the WAL.
     pub(crate) fn abandon(&mut self) -> Result<(), CommandError> {
         if self.is_abandoned {
             return Ok(());
@@ -295,17 +287,16 @@ impl Repair {
         self.is_abandoned
     }
 
-    /// Index of the last entry restored so far.
     pub(crate) fn last(&self) -> LogIndex {
         self.restoration.log().last()
     }
 
-    /// Whether `holding` proves that no leader has counted the lost entry toward a quorum, or ever
-    /// will.
+    /// Whether a member's reply proves that no leader has counted the lost entry toward a quorum,
+    /// or ever will.
     ///
-    /// It does if the member has an entry from a later leader whose log didn't contain the lost
-    /// one, which was therefore uncommitted, and this node has acknowledged nothing to an even
-    /// later leader.
+    /// If the member has an entry from a later leader but not the lost entry, then the lost entry
+    /// was uncommitted. That leader's term must also be at least ours, or we may have acknowledged
+    /// the entry to an even later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else {
             return false;
@@ -317,6 +308,8 @@ impl Repair {
             )
     }
 
+    /// Whether the lost data may be dropped, which rules out snapshots and entries that a quorum
+    /// has executed.
     fn may_drop(&self) -> bool {
         let Some(Needed::Entry(index, _)) = self.restoration.needed() else {
             return false;
@@ -365,7 +358,6 @@ impl Repair {
         self.restoration.finish()
     }
 
-    /// Checks that any ongoing search is for the data needed next.
     pub(crate) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(

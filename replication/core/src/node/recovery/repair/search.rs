@@ -19,23 +19,19 @@ use crate::storage::StoredRecord;
 /// Retransmission interval. Slower replies are still accepted.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Attempts without progress before the problem is first logged (3 s).
+/// Attempts without progress before the first warning (3 s), and between later ones (1 min).
 const REPORT_AFTER: u64 = 30;
-/// Attempts between further log messages (one minute).
 const REPORT_EVERY: u64 = 600;
 
 /// Consecutive polls in which every member must deny having an entry before it counts as lost.
 ///
-/// One isn't enough: a leader could send the entry to a member that has already answered, then lose
-/// its own copy before answering.
+/// One poll isn't enough, because a leader could send the entry to a member that has already
+/// answered, then lose its own copy before answering.
 const POLLS: u32 = 2;
 
-/// The state of the search after a reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
-    /// The search continues.
     Open,
-    /// A member has supplied the entry.
     Found {
         /// Complete records, starting with the requested one.
         records: Vec<StoredRecord>,
@@ -49,18 +45,14 @@ pub(super) enum Outcome {
 /// The member that supplied the previous entry.
 pub(super) struct LastSource {
     pub(super) member: MemberId,
-    /// The first bytes of the next record, from the same reply.
     pub(super) partial: Vec<u8>,
 }
 
-/// An ongoing search. See the [module documentation](self).
 #[derive(Debug)]
 pub(super) struct Search {
     me: MemberId,
     needed: Needed,
-    /// Request template. `offset` is filled in for each transmission.
     fetch: RepairFetch,
-    /// The bytes of the lost record received so far.
     partial: Vec<u8>,
     /// The member that just sent part of the record. The next request goes only to it.
     source: Option<MemberId>,
@@ -71,7 +63,6 @@ pub(super) struct Search {
     answers: BTreeMap<NodeId, Holding>,
     /// Members that reported neither the entry nor a leader in the current poll.
     denied_by: BTreeSet<MemberId>,
-    /// Consecutive polls in which all members denied having the entry.
     polls: u32,
 }
 
@@ -83,10 +74,13 @@ impl Search {
         last_source: Option<LastSource>,
     ) -> Self {
         let (Needed::Snapshot(index, term) | Needed::Entry(index, term)) = needed;
+        // Include the process id, so that replies to polls from before a restart don't match.
         let poll = u64::from(config.process()) << 32;
         let ends_snapshot = matches!(needed, Needed::Snapshot(..));
         let source = last_source.as_ref().map(|last| last.member);
-        // The bytes may belong to an entry from another term.
+
+        // Reuse the bytes left over from the previous reply only if their record has the right
+        // term.
         let partial = last_source
             .map(|last| last.partial)
             .filter(|bytes| bytes.starts_with(&term.to_be_bytes()))
@@ -153,6 +147,7 @@ impl Search {
         if self.asked % REPORT_EVERY == REPORT_AFTER {
             self.report(members);
         }
+
         source.is_none() && (is_compacted || self.fetch.ends_snapshot)
     }
 
@@ -197,13 +192,15 @@ impl Search {
         }
         self.answers.insert(from.node(), holding);
 
-        // Learners count too, because a lost entry may have promoted one. Members added since can
-        // commit only together with an earlier voter, unless this node alone was a quorum.
-        let mut others = membership
+        // Learners must deny it too, because a lost entry may have promoted one. Members added
+        // later can only commit together with an earlier voter, unless this node alone was a
+        // quorum.
+        let is_denied_by_all = membership
             .members
             .keys()
-            .filter(|member| **member != self.me);
-        if others.all(|member| self.denied_by.contains(member))
+            .filter(|member| **member != self.me)
+            .all(|member| self.denied_by.contains(member));
+        if is_denied_by_all
             && !guard!(
                 "damaged-entry-of-sole-voter",
                 membership.is_quorum(|member| member == self.me)
@@ -225,6 +222,7 @@ impl Search {
         }
     }
 
+    /// Buffers a piece of the lost record, and returns the records once at least one is complete.
     fn handle_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
         self.denied_by.remove(&from);
         self.polls = 0;
@@ -238,20 +236,23 @@ impl Search {
         while let Some(record) = StoredRecord::parse(&mut rest) {
             records.push(record);
         }
+
         if !records.is_empty() || rest.len() >= StoredRecord::LEN_MAX {
             let rest = rest.to_vec();
             self.partial = Vec::new();
             return Outcome::Found { records, rest };
         }
 
+        // The record is incomplete, so ask the same member for the rest immediately.
         self.source = Some(from);
         self.ask_at = now;
         self.asked = 0;
         Outcome::Open
     }
 
+    /// Logs why the search is stuck, and what the operator can do about it.
     fn report(&self, members: &[MemberId]) {
-        let reply = |member: &MemberId| {
+        let describe_reply = |member: &MemberId| {
             let reply = match self.answers.get(&member.node()) {
                 None => "does not answer",
                 Some(Holding::Compacted | Holding::Records(_)) => {
@@ -265,7 +266,11 @@ impl Search {
 
         let node = self.me.node();
         let what = self.needed.describe();
-        let replies = members.iter().map(reply).collect::<Vec<_>>().join(", ");
+        let replies = members
+            .iter()
+            .map(describe_reply)
+            .collect::<Vec<_>>()
+            .join(", ");
         let holdings = || {
             members
                 .iter()

@@ -13,7 +13,6 @@ use crate::node::context::Context;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
-/// Idle time after which cached records are evicted.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
 /// Serves log entries, caching one run of records and keeping at most one WAL read in flight.
@@ -24,7 +23,6 @@ pub(crate) struct RepairSource {
     run: Option<CachedRun>,
 }
 
-/// A request waiting for a WAL read.
 #[derive(Debug)]
 struct PendingFetch {
     from: MemberId,
@@ -33,7 +31,6 @@ struct PendingFetch {
     fallback: Holding,
 }
 
-/// Consecutive records from the last WAL read.
 #[derive(Debug)]
 struct CachedRun {
     first: LogIndex,
@@ -52,18 +49,18 @@ impl RepairSource {
 
     /// Answers a repair request, or starts the WAL read it needs.
     ///
-    /// While this node is itself under repair, Raft's log is incomplete and `damaged` is used
-    /// instead.
+    /// If this node is itself under repair, Raft's log is incomplete, so the answer comes from
+    /// `damaged_store`.
     pub(crate) fn handle_fetch(
         &mut self,
         from: MemberId,
         fetch: RepairFetch,
-        damaged: Option<&Stored>,
+        damaged_store: Option<&Stored>,
         cx: &mut Context<'_>,
     ) {
         let log = cx.raft.log();
         let index = fetch.index;
-        let (base, term, last_term) = match damaged {
+        let (base, term, last_term) = match damaged_store {
             Some(stored) => (
                 stored.log.base().0,
                 stored.log.term_at(index),
@@ -71,10 +68,10 @@ impl RepairSource {
             ),
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
         };
-        let snapshot = damaged.map_or(base, Stored::snapshot_index);
+        let snapshot = damaged_store.map_or(base, Stored::snapshot_index);
 
         // An entry that was evicted from memory has been executed, so a snapshot can replace it.
-        let fallback = if damaged.is_none() {
+        let fallback = if damaged_store.is_none() {
             Holding::Compacted
         } else {
             Holding::Unreadable
@@ -116,7 +113,6 @@ impl RepairSource {
         cx.send(from.node(), &Message::RepairReply(reply));
     }
 
-    /// Whether a request is waiting for the WAL read that starts at `first`.
     pub(crate) fn awaits(&self, first: LogIndex) -> bool {
         self.waiting
             .as_ref()
@@ -156,11 +152,11 @@ impl RepairSource {
         result
     }
 
-    /// Evicts the cached records once they are idle.
     pub(crate) fn tick(&mut self, now: Instant) {
         self.run.take_if(|run| now.since(run.used_at) >= IDLE_AFTER);
     }
 
+    /// Returns the requested piece if the cached records contain the entry.
     fn piece_of_run(&mut self, now: Instant, fetch: &RepairFetch) -> Option<Holding> {
         let run = self.run.as_mut()?;
         let offset = usize::try_from(fetch.index.checked_sub(run.first)?).ok()?;
