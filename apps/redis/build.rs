@@ -5,8 +5,8 @@ use std::env;
 use std::process::Command;
 
 fn main() {
-    let variable = |name| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
-    if variable("CARGO_CFG_TARGET_OS") != "linux" {
+    let cargo_env = |name| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
+    if cargo_env("CARGO_CFG_TARGET_OS") != "linux" {
         return;
     }
 
@@ -20,13 +20,13 @@ fn main() {
         println!("cargo::rerun-if-changed={source}");
     }
 
-    let mut rustc = Command::new(variable("RUSTC"));
+    let mut rustc = Command::new(cargo_env("RUSTC"));
     rustc.args([
         "module/lib.rs",
         "--edition=2024",
         "--crate-type=cdylib",
         "--target",
-        &variable("TARGET"),
+        &cargo_env("TARGET"),
     ]);
     rustc.args([
         "-Cpanic=abort",
@@ -34,7 +34,7 @@ fn main() {
         "-Cstrip=symbols",
         "-Ctarget-feature=-crt-static",
     ]);
-    let opt_level = if variable("PROFILE") == "release" {
+    let opt_level = if cargo_env("PROFILE") == "release" {
         2
     } else {
         1
@@ -43,7 +43,7 @@ fn main() {
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }
-    rustc.arg("-o").arg(variable("OUT_DIR") + "/module.so");
+    rustc.arg("-o").arg(cargo_env("OUT_DIR") + "/module.so");
 
     let status = rustc.status();
     assert!(

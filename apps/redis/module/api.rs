@@ -8,7 +8,6 @@ use std::ptr::null_mut;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// An opaque pointer to a server object.
 pub(crate) type Handle = *mut c_void;
 
 type OnCommand = extern "C" fn(Context, *const Handle, c_int) -> c_int;
@@ -19,7 +18,6 @@ type OnEvent = extern "C" fn(Context, ServerEvent, u64, Handle);
 #[derive(Clone, Copy)]
 pub(crate) struct Context(Handle);
 
-/// A command on its way through the command filter.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Filter(Handle);
@@ -30,18 +28,15 @@ pub(crate) struct ServerEvent {
     version: u64,
 }
 
-/// A command's reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Value {
     Null,
     Integer(i64),
     String(Vec<u8>),
-    /// A floating-point number, as text.
     Score(Vec<u8>),
     Error(Vec<u8>),
     Array(Vec<Self>),
     Set(Vec<Self>),
-    /// Alternating keys and values.
     Map(Vec<Self>),
 }
 
@@ -73,13 +68,15 @@ macro_rules! functions {
         }
 
         impl Functions {
-            fn find(get: extern "C" fn(*const u8, Handle) -> c_int) -> Result<Self, &'static str> {
+            fn resolve(
+                lookup: extern "C" fn(*const u8, Handle) -> c_int,
+            ) -> Result<Self, &'static str> {
                 Ok(Self {$($name: {
                     let mut function: Option<
                         unsafe extern "C" fn($($parameter)*) $(-> $result)?
                     > = None;
                     let name = concat!("RedisModule_", stringify!($name), "\0");
-                    get(name.as_ptr(), (&raw mut function).cast());
+                    lookup(name.as_ptr(), (&raw mut function).cast());
                     function.ok_or(stringify!($name))?
                 },)*})
             }
@@ -128,10 +125,10 @@ fn api() -> &'static Functions {
 }
 
 impl Context {
-    /// Resolves the module API. The error names a missing function.
-    pub(crate) fn load(self) -> Result<(), &'static str> {
+    /// Looks up the API functions and names the module. The error is a missing function's name.
+    pub(crate) fn load_api(self) -> Result<(), &'static str> {
         // SAFETY: a context's first field is the API lookup function.
-        let functions = Functions::find(unsafe { *self.0.cast() })?;
+        let functions = Functions::resolve(unsafe { *self.0.cast() })?;
         let functions = FUNCTIONS.get_or_init(|| functions);
 
         // SAFETY: the name is a C string.
@@ -139,19 +136,19 @@ impl Context {
         Ok(())
     }
 
-    /// Registers `handler` for each (name, flags) in `commands`, and installs `filter`, which sees
-    /// every command except our own [`Self::call`]s.
+    /// Registers each (name, flags) in `commands`, and a `filter` that sees every command except
+    /// our own [`Self::call`]s.
     pub(crate) fn register(
         self,
         commands: &[(&CStr, &CStr)],
         handler: OnCommand,
         filter: extern "C" fn(Filter),
     ) -> Result<(), &'static str> {
-        const NOT_OWN_CALLS: c_int = 1;
+        const CMDFILTER_NOSELF: c_int = 1;
 
         // SAFETY: names and flags are C strings.
         let is_registered = unsafe {
-            (api().RegisterCommandFilter)(self, filter, NOT_OWN_CALLS);
+            (api().RegisterCommandFilter)(self, filter, CMDFILTER_NOSELF);
             commands.iter().all(|(name, flags)| {
                 (api().CreateCommand)(self, name.as_ptr(), handler, flags.as_ptr(), 0, 0, 0) == 0
             })
@@ -162,12 +159,12 @@ impl Context {
         Ok(())
     }
 
-    pub(crate) fn on_keys(self, classes: c_int, callback: OnKey) {
+    pub(crate) fn subscribe_to_keyspace(self, classes: c_int, callback: OnKey) {
         // SAFETY: the context is valid.
         unsafe { (api().SubscribeToKeyspaceEvents)(self, classes, callback) };
     }
 
-    pub(crate) fn on_event(self, id: u64, callback: OnEvent) -> Result<(), &'static str> {
+    pub(crate) fn subscribe_to_event(self, id: u64, callback: OnEvent) -> Result<(), &'static str> {
         let event = ServerEvent { id, version: 1 };
         // SAFETY: the context is valid.
         let status = unsafe { (api().SubscribeToServerEvent)(self, event, callback) };
@@ -177,7 +174,6 @@ impl Context {
         }
     }
 
-    /// Executes a command and returns its RESP2 reply, or `Err` for an error reply.
     pub(crate) fn call(self, command: &[&[u8]]) -> Result<Value, Vec<u8>> {
         let name = CString::new(command[0]).unwrap_or_default();
 
@@ -194,7 +190,7 @@ impl Context {
                 strings.as_ptr(),
                 strings.len(),
             );
-            let value = copy(reply);
+            let value = copy_reply(reply);
 
             (api().FreeCallReply)(reply);
             for string in strings {
@@ -287,12 +283,11 @@ pub(crate) fn is_in_script() -> bool {
 }
 
 /// Returns `notify-keyspace-events` as a bit set.
-pub(crate) fn notified_classes() -> c_int {
+pub(crate) fn enabled_notifications() -> c_int {
     // SAFETY: the function has no preconditions.
     unsafe { (api().GetNotifyKeyspaceEvents)() }
 }
 
-/// Returns the server's major, minor and patch version.
 pub(crate) fn version() -> [u8; 3] {
     // SAFETY: the function has no preconditions.
     let [_, version @ ..] = unsafe { (api().GetServerVersion)() }.to_be_bytes();
@@ -303,9 +298,7 @@ pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Searches the executable and all of its libraries.
 pub(crate) const RTLD_DEFAULT: isize = 0;
-/// Searches only the libraries loaded after this one.
 pub(crate) const RTLD_NEXT: isize = -1;
 
 /// Looks up a function with `dlsym`, in [`RTLD_DEFAULT`] or [`RTLD_NEXT`].
@@ -342,11 +335,16 @@ pub(crate) unsafe fn strings<'a>(handles: *const Handle, count: c_int) -> Vec<&'
         .collect()
 }
 
-/// Copies a call reply into an owned value.
+/// Copies a reply into an owned value.
 ///
 /// # Safety
 /// `reply` must be a reply that hasn't been freed.
-unsafe fn copy(reply: Handle) -> Value {
+unsafe fn copy_reply(reply: Handle) -> Value {
+    const REPLY_STRING: c_int = 0;
+    const REPLY_ERROR: c_int = 1;
+    const REPLY_INTEGER: c_int = 2;
+    const REPLY_ARRAY: c_int = 3;
+
     // SAFETY: each accessor is only called on its own reply type.
     unsafe {
         let bytes = || {
@@ -354,13 +352,13 @@ unsafe fn copy(reply: Handle) -> Value {
             std::slice::from_raw_parts((api().CallReplyStringPtr)(reply, &raw mut len), len)
                 .to_vec()
         };
-        let item = |index| copy((api().CallReplyArrayElement)(reply, index));
+        let item = |index| copy_reply((api().CallReplyArrayElement)(reply, index));
 
         match (api().CallReplyType)(reply) {
-            0 => Value::String(bytes()),
-            1 => Value::Error(bytes()),
-            2 => Value::Integer((api().CallReplyInteger)(reply)),
-            3 => Value::Array((0..(api().CallReplyLength)(reply)).map(item).collect()),
+            REPLY_STRING => Value::String(bytes()),
+            REPLY_ERROR => Value::Error(bytes()),
+            REPLY_INTEGER => Value::Integer((api().CallReplyInteger)(reply)),
+            REPLY_ARRAY => Value::Array((0..(api().CallReplyLength)(reply)).map(item).collect()),
             _ => Value::Null,
         }
     }

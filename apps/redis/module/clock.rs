@@ -1,9 +1,9 @@
 //! Deterministic clocks for the server's main thread. Other threads need the real ones to sleep.
 //!
 //! Wall-clock time comes from the log entry, and the monotonic clock is frozen during a script. Lua
-//! reads it every 100,000 instructions, so counting readings measures a script's work the same way
-//! on every replica. Once the budget is spent, the clock jumps ahead and the server kills the
-//! script.
+//! reads that clock every 100,000 instructions, so counting the readings measures a script's work
+//! the same way on every replica. Once the budget is spent, the clock jumps ahead and the server
+//! kills the script.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long};
@@ -13,13 +13,12 @@ use crate::api::{self, Handle};
 use crate::table::{Kind, Spec};
 
 /// Work after which a script is killed, unless it has written. One command is one unit.
-const BUDGET: u64 = 2_000_000;
+const WORK_BUDGET: u64 = 2_000_000;
 /// Work at which we crash the server, to stop a script that has written and so can't be killed.
-const WORK_MAX: u64 = 100 * BUDGET;
-/// Work charged per clock reading.
-const READING: u64 = 1000;
+const WORK_MAX: u64 = 100 * WORK_BUDGET;
+const WORK_PER_READING: u64 = 1000;
 /// Seconds that the clock jumps when the budget is spent. Must exceed `busy-reply-threshold`.
-const JUMP: c_long = 6;
+const JUMP_SECONDS: c_long = 6;
 
 const CLOCK_REALTIME: c_int = 0;
 const CLOCK_MONOTONIC: c_int = 1;
@@ -29,7 +28,7 @@ type Time = [c_long; 2];
 
 #[derive(Clone, Copy)]
 struct Script {
-    started: Time,
+    started_at: Time,
     work: u64,
     is_overdue: bool,
     /// Whether Lua was running at the last clock reading.
@@ -37,21 +36,20 @@ struct Script {
 }
 
 thread_local! {
-    static MICROS: Cell<Option<u64>> = const { Cell::new(None) };
+    static WALL_CLOCK_MICROS: Cell<Option<u64>> = const { Cell::new(None) };
     static SCRIPT: Cell<Option<Script>> = const { Cell::new(None) };
     /// Whether a Lua command has arrived since the last `MULTI`, so `EXEC` may run a script.
-    static IS_QUEUED: Cell<bool> = const { Cell::new(false) };
-    /// The sum of all jumps, in seconds.
-    static AHEAD: Cell<c_long> = const { Cell::new(0) };
+    static IS_SCRIPT_QUEUED: Cell<bool> = const { Cell::new(false) };
+    static SECONDS_AHEAD: Cell<c_long> = const { Cell::new(0) };
 }
 
 /// Sets the clock to 1970, so that no key expires while the server loads its data.
-pub(crate) fn take_over() {
-    set(1_000_000);
+pub(crate) fn start_at_epoch() {
+    set_wall_clock(1_000_000);
 }
 
-pub(crate) fn set(micros: u64) {
-    MICROS.set(Some(micros));
+pub(crate) fn set_wall_clock(micros: u64) {
+    WALL_CLOCK_MICROS.set(Some(micros));
     end_script();
 }
 
@@ -64,21 +62,21 @@ pub(crate) fn may_be_in_script() -> bool {
     SCRIPT.get().is_some()
 }
 
-/// Charges a command to the running script, if any. Returns true if it starts a script instead,
-/// which gets a fresh budget.
+/// Charges a command to the running script's budget. Returns true if the command starts a new
+/// script instead.
 pub(crate) fn count_command(spec: &Spec) -> bool {
     let runs_lua = match spec.name {
         "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" => true,
-        "exec" => IS_QUEUED.get(),
+        "exec" => IS_SCRIPT_QUEUED.get(),
         _ => spec.kind == Kind::Script,
     };
     // The server rejects nested scripts, so they mustn't renew the budget.
     let runs_lua = runs_lua && !api::is_in_script();
-    IS_QUEUED.set(runs_lua || (IS_QUEUED.get() && spec.name != "multi"));
+    IS_SCRIPT_QUEUED.set(runs_lua || (IS_SCRIPT_QUEUED.get() && spec.name != "multi"));
 
     if runs_lua {
         SCRIPT.set(Some(Script {
-            started: real(CLOCK_MONOTONIC),
+            started_at: real_time(CLOCK_MONOTONIC),
             work: 0,
             is_overdue: false,
             is_running: false,
@@ -93,7 +91,7 @@ pub(crate) fn count_command(spec: &Spec) -> bool {
 /// Refunds the clock reading that Redis makes before each call into this module.
 pub(crate) fn refund_reading() {
     if let Some(mut script) = SCRIPT.get() {
-        script.work = script.work.saturating_sub(READING);
+        script.work = script.work.saturating_sub(WORK_PER_READING);
         SCRIPT.set(Some(script));
     }
 }
@@ -101,10 +99,10 @@ pub(crate) fn refund_reading() {
 #[unsafe(no_mangle)]
 extern "C" fn gettimeofday(time: Option<&mut Time>, zone: Option<&mut [c_int; 2]>) -> c_int {
     if let Some(time) = time {
-        *time = match MICROS.get() {
+        *time = match WALL_CLOCK_MICROS.get() {
             Some(micros) => [micros / 1_000_000, micros % 1_000_000].map(|part| part as c_long),
             None => {
-                let [seconds, nanos] = real(CLOCK_REALTIME);
+                let [seconds, nanos] = real_time(CLOCK_REALTIME);
                 [seconds, nanos / 1000]
             }
         };
@@ -124,39 +122,43 @@ extern "C" fn clock_gettime(clock: c_int, time: &mut Time) -> c_int {
 
     let [seconds, nanos] = match SCRIPT.get() {
         Some(script) => count_reading(script),
-        None => real(clock),
+        None => real_time(clock),
     };
-    *time = [seconds + AHEAD.get(), nanos];
+    *time = [seconds + SECONDS_AHEAD.get(), nanos];
     0
 }
 
+/// Charges a clock reading to `script`, and returns the frozen time. Kills the script once it has
+/// spent its budget.
 fn count_reading(mut script: Script) -> Time {
-    // Filters don't run inside `EXEC`, but every script reads the clock before it starts.
+    // Command filters don't run inside `EXEC`, but every script reads the clock before it starts,
+    // so this is where the budget is renewed.
     let was_running = script.is_running;
     script.is_running = api::is_in_script();
     if was_running && !script.is_running {
         script.work = 0;
         script.is_overdue = false;
     }
-    let work = script.work + READING;
+
+    let work = script.work + WORK_PER_READING;
     SCRIPT.set(Some(Script {
         work,
-        is_overdue: script.is_overdue || work >= BUDGET,
+        is_overdue: script.is_overdue || work >= WORK_BUDGET,
         ..script
     }));
 
-    if work >= BUDGET && !script.is_overdue {
-        AHEAD.set(AHEAD.get() + JUMP);
+    if work >= WORK_BUDGET && !script.is_overdue {
+        SECONDS_AHEAD.set(SECONDS_AHEAD.get() + JUMP_SECONDS);
         // The jump makes the server serve other connections before it resumes the script.
         let sent = crate::sandbox::send_to_self(b"SCRIPT KILL\r\nFUNCTION KILL\r\n");
         sent.expect("the server listens on its socket");
     }
 
     assert!(work < WORK_MAX, "a script has written, and does not end");
-    script.started
+    script.started_at
 }
 
-fn real(clock: c_int) -> Time {
+fn real_time(clock: c_int) -> Time {
     let mut time = [0; 2];
     read_real(clock, &mut time);
     time

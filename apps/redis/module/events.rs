@@ -12,9 +12,9 @@ use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, counts, random, write};
 
-/// Batches whose seed has these bits clear, 1 in 16, report the digest of one changed value.
+/// One batch in 16, whose seed has these bits clear, reports the digest of a changed value.
 const SAMPLE_MASK: u64 = 15;
-/// Bounds the cost of a digest, in elements. In a string, 64 bytes count as one element.
+/// Bounds the cost of a digest, in elements.
 const SAMPLE_LEN_MAX: i64 = 256;
 
 // Bits of `notify-keyspace-events`.
@@ -29,45 +29,44 @@ const EVENT_FLUSH: u64 = 2;
 const EVENT_SWAP: u64 = 11;
 
 /// A temporary key that never outlives the command using it.
-pub(crate) const SCRATCH: &[u8] = b"\xff\0hovercraft scratch";
+pub(crate) const SCRATCH_KEY: &[u8] = b"\xff\0hovercraft scratch";
 
-type Matches = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
+type MatchGlob = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
 
-// SAFETY: `Matches` is the type of `stringmatchlen`.
-static MATCHES: LazyLock<Option<Matches>> =
+// SAFETY: `MatchGlob` is the type of `stringmatchlen`.
+static MATCH_GLOB: LazyLock<Option<MatchGlob>> =
     LazyLock::new(|| unsafe { api::symbol(api::RTLD_DEFAULT, c"stringmatchlen") });
 
 thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
     static IS_SAMPLED: Cell<bool> = const { Cell::new(false) };
     static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
-    /// Bytes published by the current batch.
-    static PUBLISHED: Cell<usize> = const { Cell::new(0) };
+    static PUBLISHED_BYTES: Cell<usize> = const { Cell::new(0) };
     /// The (topic, name) subscriptions that lost a message because of `PUBLISHED_MAX`.
     static MISSED: RefCell<BTreeSet<(u8, Vec<u8>)>> = const { RefCell::new(BTreeSet::new()) };
     static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    /// Subscriber counts, by topic and name.
     static LISTENERS: RefCell<[BTreeMap<Vec<u8>, i64>; 3]> = RefCell::default();
     /// Overrides the next keyspace event's name, e.g. when `SPOP` is implemented with `SREM`.
-    pub(crate) static ALIAS: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
+    pub(crate) static EVENT_NAME_OVERRIDE: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
 }
 
 pub(crate) fn subscribe(context: Context) -> Result<(), &'static str> {
-    MATCHES.ok_or("its matching of patterns")?;
-    context.on_keys(CHANGES | MISS | NEW, on_key);
-    context.on_event(EVENT_FLUSH, on_flush)?;
-    context.on_event(EVENT_SWAP, on_swap)
+    MATCH_GLOB.ok_or("its matching of patterns")?;
+    context.subscribe_to_keyspace(CHANGES | MISS | NEW, on_key);
+    context.subscribe_to_event(EVENT_FLUSH, on_flush)?;
+    context.subscribe_to_event(EVENT_SWAP, on_swap)
 }
 
 pub(crate) fn is_writing() -> bool {
     IS_WRITING.get()
 }
 
+/// Resets the per-batch state for `hc.enter`.
 pub(crate) fn enter(is_writing: bool, seed: u64) {
     IS_SAMPLED.set(seed & SAMPLE_MASK == 0);
     IS_WRITING.set(is_writing);
     HAS_SCRIPT_WRITTEN.set(false);
-    PUBLISHED.set(0);
+    PUBLISHED_BYTES.set(0);
     MISSED.take();
 
     // Discard the counts of commands outside a batch, which ran on only one replica.
@@ -81,11 +80,12 @@ pub(crate) fn record_script_write() {
     }
 }
 
+/// Ends the batch for `hc.leave`, and returns its encoded events.
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
     // Lua can keep state outside the log, so script writes are the most likely to diverge.
     if (HAS_SCRIPT_WRITTEN.get() || IS_SAMPLED.get())
-        && let Some(digest) = sample(context, &events)
+        && let Some(digest) = sample_digest(context, &events)
     {
         // Digests are only comparable between servers of the same version.
         let versioned = [&api::version()[..2], digest.bytes()].concat();
@@ -100,25 +100,26 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     events
 }
 
-/// Picks a random event, and returns the digest of the value it changed if that's small enough.
-fn sample(context: Context, events: &[u8]) -> Option<Value> {
+/// Picks a random event, and returns the digest of the value that it changed, unless that's large.
+fn sample_digest(context: Context, events: &[u8]) -> Option<Value> {
     let chosen = random::below(Event::parse_all(events).count().max(1));
     let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else {
         return None;
     };
 
     context.select(db);
-    let (len_command, unit): (&[u8], _) = match context.call(&[b"type", key]).ok()?.bytes() {
-        b"string" => (b"strlen", 64),
-        b"list" => (b"llen", 1),
-        b"set" => (b"scard", 1),
-        b"zset" => (b"zcard", 1),
-        b"hash" => (b"hlen", 1),
-        b"stream" => (b"xlen", 1),
-        _ => return None,
-    };
+    let (len_command, len_per_element): (&[u8], _) =
+        match context.call(&[b"type", key]).ok()?.bytes() {
+            b"string" => (b"strlen", 64),
+            b"list" => (b"llen", 1),
+            b"set" => (b"scard", 1),
+            b"zset" => (b"zcard", 1),
+            b"hash" => (b"hlen", 1),
+            b"stream" => (b"xlen", 1),
+            _ => return None,
+        };
     let len = context.call(&[len_command, key]).ok()?;
-    if len > Value::Integer(SAMPLE_LEN_MAX * unit) {
+    if len > Value::Integer(SAMPLE_LEN_MAX * len_per_element) {
         return None;
     }
 
@@ -143,7 +144,7 @@ extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: H
     let name = unsafe { CStr::from_ptr(name) }.to_bytes();
     // SAFETY: `key` is a module string, valid until this function returns.
     let key = unsafe { api::string(key) };
-    if key == SCRATCH {
+    if key == SCRATCH_KEY {
         return 0;
     }
 
@@ -151,7 +152,12 @@ extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: H
         let db = context.db();
         record(Event::Changed { db, key });
     }
-    notify(context, class, ALIAS.take().unwrap_or(name), key);
+    notify(
+        context,
+        class,
+        EVENT_NAME_OVERRIDE.take().unwrap_or(name),
+        key,
+    );
     0
 }
 
@@ -171,8 +177,9 @@ pub(crate) fn notify_expired(context: Context, key: &[u8]) {
     notify(context, EXPIRED, b"expired", key);
 }
 
+/// Publishes the keyspace notifications that `notify-keyspace-events` enables for this event.
 fn notify(context: Context, class: c_int, name: &[u8], key: &[u8]) {
-    let enabled = api::notified_classes();
+    let enabled = api::enabled_notifications();
     for (flag, prefix, subject, message) in [
         (KEYSPACE, "keyspace", key, name),
         (KEYEVENT, "keyevent", name, key),
@@ -206,7 +213,7 @@ pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
         }
 
         for (name, count) in &listeners[usize::from(PATTERN)] {
-            if topic == CHANNEL && matches(name, channel) {
+            if topic == CHANNEL && glob_matches(name, channel) {
                 record_message(PATTERN, name, &[b"pmessage", name, channel, payload]);
                 receivers += count;
             }
@@ -215,10 +222,13 @@ pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     })
 }
 
+/// Records a message for the subscribers of `name`. Past [`PUBLISHED_MAX`], records a single empty
+/// message instead, which tells them that they've missed some.
 fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
-    let published = PUBLISHED.get() + strings.iter().map(|string| string.len()).sum::<usize>();
+    let published =
+        PUBLISHED_BYTES.get() + strings.iter().map(|string| string.len()).sum::<usize>();
     if published <= PUBLISHED_MAX {
-        PUBLISHED.set(published);
+        PUBLISHED_BYTES.set(published);
         record(Event::Published {
             topic,
             name,
@@ -257,17 +267,17 @@ pub(crate) fn pubsub(name: &str, arguments: &[&[u8]]) -> Option<Value> {
         if arguments.len() > 1 {
             return None;
         }
-        let found = channels
+        let matching = channels
             .keys()
-            .filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
-        Some(Value::Array(found.cloned().map(Value::String).collect()))
+            .filter(|name| arguments.iter().all(|pattern| glob_matches(pattern, name)));
+        Some(Value::Array(matching.cloned().map(Value::String).collect()))
     })
 }
 
-pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
+pub(crate) fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
     let terminated = [pattern, b"\0"].concat();
     // SAFETY: the function reads only the two strings and the pattern's terminator.
-    MATCHES.is_some_and(|matches| unsafe {
+    MATCH_GLOB.is_some_and(|matches| unsafe {
         matches(
             terminated.as_ptr(),
             pattern.len() as c_int,

@@ -7,12 +7,11 @@ use crate::api::{self, Handle};
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
-/// Whether the server has opened our substitute for `/dev/urandom` to seed its hash tables.
 pub(crate) fn is_seeded() -> bool {
     IS_SEEDED.load(Ordering::Relaxed)
 }
 
-fn substitute(path: &CStr) -> &CStr {
+fn substitute_path(path: &CStr) -> &CStr {
     match path.to_bytes() {
         // A shared hash seed makes `SCAN` cursors valid on every replica.
         b"/dev/urandom" => {
@@ -33,7 +32,7 @@ unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> Handle
         let path = if path.is_null() {
             path
         } else {
-            substitute(CStr::from_ptr(path)).as_ptr()
+            substitute_path(CStr::from_ptr(path)).as_ptr()
         };
         let open = api::symbol::<Open>(api::RTLD_NEXT, c"fopen64").expect("libc has fopen64");
         open(path, mode)

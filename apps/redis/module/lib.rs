@@ -54,7 +54,7 @@ const CRASHED: &str = "ERR the outcome is unknown: this command or one beside it
 #[unsafe(export_name = "RedisModule_OnLoad")]
 extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
     let result = init(context);
-    clock::take_over();
+    clock::start_at_epoch();
 
     match result {
         Ok(()) => 0,
@@ -65,7 +65,7 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
     }
 }
 
-/// Sets up the module. The error names the feature that the server is missing.
+/// The error names a feature that the server is missing.
 fn init(context: Context) -> Result<(), &'static str> {
     let commands = [
         (c"hc.enter", c"deny-script"),
@@ -76,7 +76,7 @@ fn init(context: Context) -> Result<(), &'static str> {
         (c"hc.crashed", c"deny-script"),
         (c"hc.forbid", c"deny-script"),
         (c"hc.save", c"deny-script"),
-        // Prefixes for redirected commands. The server checks scripts against their flags.
+        // Prefixes for redirected commands, whose flags decide which scripts may call them.
         (c"hc.read", c"readonly"),
         (c"hc.deny", c"readonly"),
         (c"hc.write", c"write"),
@@ -84,34 +84,38 @@ fn init(context: Context) -> Result<(), &'static str> {
         (c"hc.publish", c"may-replicate"),
     ];
 
-    context.load()?;
-    random::check()?;
+    context.load_api()?;
+    random::check_support()?;
     context.register(&commands, on_command, on_filter)?;
     events::subscribe(context)?;
     addresses::hide()?;
-    memory::watch();
+    memory::install_oom_handler();
     sandbox::enter(context)?;
-    process::watch_node(context)
+    process::exit_with_node(context)
 }
 
-/// Runs before every command, and redirects it to this module if it can't run unchanged.
+/// Runs before every command. If the command can't run unchanged, redirects it to this module by
+/// prepending one of our own command names.
 extern "C" fn on_filter(filter: Filter) {
     let spec = Spec::find(filter.argument(0).unwrap_or_default(), filter.argument(1));
 
-    // The table doesn't cover newer commands, or names that contain a zero byte.
+    // Scripts mustn't call commands that the table doesn't know, such as newer ones or names with a
+    // zero byte.
     if spec.is_none_or(|spec| spec.kind == Kind::Container) && api::is_in_script() {
         filter.prepend("hc.read");
         return;
     }
 
-    // If the clock jumped while `hc.enter` was running, it would show up in `SLOWLOG`.
+    // Set the time before `hc.enter` runs, or the jump would show up in `SLOWLOG`.
     if spec.is_none()
         && filter.argument(0) == Some(b"hc.enter")
         && let Some(micros) = filter.argument(1).and_then(parse)
     {
-        clock::set(micros);
+        clock::set_wall_clock(micros);
     }
-    // The server may accept more arguments than the table, as in `DEBUG RELOAD NOSAVE`.
+
+    // Check this before the arity, because the server may accept more arguments than the table, as
+    // in `DEBUG RELOAD NOSAVE`.
     if clock::may_be_in_script()
         && spec.is_some_and(|spec| is_denied_to_scripts(spec, filter))
         && api::is_in_script()
@@ -119,14 +123,17 @@ extern "C" fn on_filter(filter: Filter) {
         filter.prepend("hc.deny");
         return;
     }
+
     let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else {
         return;
     };
+
     if !spec.kind.is_read() && clock::may_be_in_script() {
         events::record_script_write();
     }
     counts::record_command(spec, filter.len());
-    if clock::count_command(spec) {
+    let starts_script = clock::count_command(spec);
+    if starts_script {
         random::seed_lua();
     }
 
@@ -134,7 +141,7 @@ extern "C" fn on_filter(filter: Filter) {
         ("publish" | "spublish", _) => "hc.publish",
         (name, Kind::Read) if name.starts_with("pubsub") => "hc.read",
         (_, Kind::Refused(_)) => "hc.read",
-        ("xadd", _) if is_idempotent(filter) => "hc.write",
+        ("xadd", _) if has_idempotency_option(filter) => "hc.write",
         _ if !events::is_writing() => return,
         ("spop", _) => "hc.write",
         ("sort", _) => "hc.grow",
@@ -144,8 +151,8 @@ extern "C" fn on_filter(filter: Filter) {
     filter.prepend(prefix);
 }
 
-/// Whether an `XADD` uses Redis 8.6's `IDMP` or `IDMPAUTO`. Options end at the entry id.
-fn is_idempotent(filter: Filter) -> bool {
+/// Whether an `XADD` has Redis 8.6's `IDMP` or `IDMPAUTO` option before its entry id.
+fn has_idempotency_option(filter: Filter) -> bool {
     let mut arguments = (2..filter.len() as c_int)
         .filter_map(|index| filter.argument(index))
         .filter(|argument| !matches!(*argument, b"~" | b"="));
@@ -186,6 +193,7 @@ extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_in
     0
 }
 
+/// Executes one of the module's `hc.*` commands. Returns `None` on a syntax error.
 fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     match *arguments {
         [b"hc.enter", _, seed, writes] => {
@@ -218,7 +226,7 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     Some(Value::Null)
 }
 
-/// Executes a command that [`on_filter`] redirected. Returns `None` on a syntax error.
+/// Executes a command that [`on_filter`] redirected.
 fn execute_redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
     let Some(spec) =

@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use crate::api::{self, Context, Value, parse};
-use crate::events::{self, ALIAS, SCRATCH};
+use crate::events::{self, EVENT_NAME_OVERRIDE, SCRATCH_KEY};
 use crate::table::is_keyword;
 use crate::{counts, random};
 
-/// A reply or an error message.
 type Reply<T = Value> = Result<T, Vec<u8>>;
 
 /// Collections up to this size are sorted by `SPOP` and scanned in a single step.
@@ -21,7 +20,8 @@ type Hash = unsafe extern "C" fn(*const u8, usize) -> u64;
 
 /// The server's hash function, if this version is known to scan in bit-reversed hash order.
 static HASH: LazyLock<Option<Hash>> = LazyLock::new(|| {
-    // SAFETY: this is the first function's type up to Redis 8. The second is never called.
+    // SAFETY: `Hash` is the type of `dictGenHashFunction` up to Redis 8, and `hashtableScan` is
+    // never called.
     let [hash, valkey_scan] = [c"dictGenHashFunction", c"hashtableScan"]
         .map(|name| unsafe { api::symbol(api::RTLD_DEFAULT, name) });
     if api::version()[0] > 8 || valkey_scan.is_some() {
@@ -31,7 +31,8 @@ static HASH: LazyLock<Option<Hash>> = LazyLock::new(|| {
 });
 
 pub(crate) fn execute(context: Context, name: &str, command: &[&[u8]]) -> Reply {
-    let sorted = |command: &[&[u8]], width| context.call(command).map(|reply| rows(reply, width));
+    let sorted =
+        |command: &[&[u8]], width| context.call(command).map(|reply| sorted_rows(reply, width));
 
     Ok(match name {
         "smembers" | "sinter" | "sunion" | "sdiff" => Value::Set(sorted(command, 1)?.concat()),
@@ -43,25 +44,24 @@ pub(crate) fn execute(context: Context, name: &str, command: &[&[u8]]) -> Reply 
         }
         // The server would count expired keys that it hasn't evicted yet.
         "dbsize" => Value::Integer(context.call(&[b"keys", b"*"])?.items().len() as i64),
-        "randomkey" => first(choose(sorted(&[b"keys", b"*"], 1)?, 1).concat()),
+        "randomkey" => first_or_null(choose(sorted(&[b"keys", b"*"], 1)?, 1).concat()),
         "scan" | "sscan" | "hscan" | "zscan" => {
             counts::without_misses(|| scan(context, name, command))?
         }
         "srandmember" | "hrandfield" | "zrandmember" => random_members(context, name, command)?,
-        "spop" => pop(context, command)?,
+        "spop" => pop_members(context, command)?,
         "sort" | "sort_ro" => sort(context, command)?,
         _ => Value::error("ERR syntax error"),
     })
 }
 
-/// Splits an array into sorted rows of `width` items.
-fn rows(array: Value, width: usize) -> Vec<Vec<Value>> {
+fn sorted_rows(array: Value, width: usize) -> Vec<Vec<Value>> {
     let mut rows: Vec<_> = array.items().chunks(width).map(<[Value]>::to_vec).collect();
     rows.sort_unstable();
     rows
 }
 
-fn first(items: Vec<Value>) -> Value {
+fn first_or_null(items: Vec<Value>) -> Value {
     items.into_iter().next().unwrap_or(Value::Null)
 }
 
@@ -86,7 +86,6 @@ struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Parses options that the server has already validated.
     fn parse(arguments: &[&'a [u8]]) -> Self {
         let mut options = Self {
             count: 10,
@@ -114,14 +113,15 @@ impl<'a> ScanOptions<'a> {
 
 /// Executes `SCAN`, `SSCAN`, `HSCAN` or `ZSCAN`.
 ///
-/// Returns about `COUNT` elements in order of position, or all of a small collection. The cursor
-/// encodes the next position, so it doesn't depend on the table's size.
+/// Elements are ordered by *position*, their bit-reversed hash. We return about `COUNT` of them, or
+/// all of a small collection. The cursor encodes the next position, so it doesn't depend on the
+/// table's size.
 fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // Let the server validate the arguments.
     context.call(command)?;
 
-    let (head, rest) = command.split_at(if name == "scan" { 1 } else { 2 });
-    let from = parse::<u64>(rest[0])
+    let (name_and_key, rest) = command.split_at(if name == "scan" { 1 } else { 2 });
+    let start = parse::<u64>(rest[0])
         .ok_or("ERR invalid cursor")?
         .reverse_bits();
     let ScanOptions {
@@ -130,23 +130,27 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
         kind,
         has_values,
     } = ScanOptions::parse(&rest[1..]);
+
     // Scripts rely on Redis returning a small collection in one step.
-    let whole_max = if name != "scan" && from == 0 {
+    let single_step_max = if name != "scan" && start == 0 {
         SORTED_MAX as usize
     } else {
         0
     };
+
     let mut found = Vec::<Element>::new();
-    let mut position = from;
+    let mut position = start;
     let (len, next) = loop {
-        let page = step(context, head, position, count)?;
+        let page = scan_page(context, name_and_key, position, count)?;
         found.extend(page.elements);
 
-        // Lua numbers have only 53 bits, so a cursor keeps just the top 32 bits of a position.
-        let rounded = |index: usize| found[index].position >> 32 << 32;
-        let end = (count..found.len()).find(|index| rounded(*index) > rounded(count - 1).max(from));
+        // Lua numbers have only 53 bits, so a cursor keeps just the top 32 bits of a position, and
+        // we can only stop where those change.
+        let cursor_at = |index: usize| found[index].position >> 32 << 32;
+        let end =
+            (count..found.len()).find(|index| cursor_at(*index) > cursor_at(count - 1).max(start));
         match end {
-            Some(end) if found.len() > whole_max => break (end, rounded(end)),
+            Some(end) if found.len() > single_step_max => break (end, cursor_at(end)),
             _ if page.next == 0 => break (found.len(), 0),
             _ => position = page.next,
         }
@@ -161,7 +165,8 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
                 .call(&[b"type", element])
                 .is_ok_and(|reply| reply.bytes().eq_ignore_ascii_case(kind))
         };
-        if (pattern == b"*" || events::matches(pattern, element)) && kind.is_none_or(has_kind) {
+        if (pattern == b"*" || events::glob_matches(pattern, element)) && kind.is_none_or(has_kind)
+        {
             if name == "zscan" {
                 // The two encodings format scores differently.
                 row[1] = context.call(&[b"zscore", command[1], element])?;
@@ -179,7 +184,6 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Element {
-    /// The element's bit-reversed hash.
     position: u64,
     /// The element, followed by its value if it has one.
     row: Vec<Value>,
@@ -187,41 +191,48 @@ struct Element {
 
 struct Page {
     elements: Vec<Element>,
-    /// Where the next step starts, or 0 at the end.
+    /// Where the next page starts, or 0 at the end.
     next: u64,
 }
 
-/// Runs one scan step from position `from`. `head` is the command name and its key, if any.
-fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<Page> {
+/// Returns about `count` elements starting at position `from`, in order.
+fn scan_page(context: Context, name_and_key: &[&[u8]], from: u64, count: usize) -> Reply<Page> {
+    const ALL: usize = 1 << 40;
     // Without the server's hash function, we can only order the elements by fetching them all.
     let (cursor, count) = if HASH.is_some() {
-        (from.reverse_bits(), count.min(1 << 40))
+        (from.reverse_bits(), count.min(ALL))
     } else {
-        (0, 1 << 40)
+        (0, ALL)
     };
     let cursor = cursor.to_string();
     let count = count.to_string();
     let mut reply = context
-        .call(&[head, &[cursor.as_bytes(), b"count", count.as_bytes()]].concat())?
+        .call(
+            &[
+                name_and_key,
+                &[cursor.as_bytes(), b"count", count.as_bytes()],
+            ]
+            .concat(),
+        )?
         .items();
     let next = parse::<u64>(reply[0].bytes()).unwrap_or(0).reverse_bits();
 
-    let position = |bytes: &[u8]| match *HASH {
+    let position_of = |bytes: &[u8]| match *HASH {
         // SAFETY: the function reads only `bytes.len()` bytes.
         Some(hash) => unsafe { hash(bytes.as_ptr(), bytes.len()) }.reverse_bits(),
         None => bytes.iter().fold(1, |hash: u64, byte| {
             (hash.rotate_left(23) ^ u64::from(*byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
         }),
     };
-    let has_values =
-        head[0].eq_ignore_ascii_case(b"hscan") || head[0].eq_ignore_ascii_case(b"zscan");
+    let has_values = name_and_key[0].eq_ignore_ascii_case(b"hscan")
+        || name_and_key[0].eq_ignore_ascii_case(b"zscan");
     let width = if has_values { 2 } else { 1 };
 
     let items = reply.swap_remove(1).items();
     let found: BTreeSet<_> = items
         .chunks(width)
         .map(|row| Element {
-            position: position(row[0].bytes()),
+            position: position_of(row[0].bytes()),
             row: row.to_vec(),
         })
         .filter(|element| (from..=next.wrapping_sub(1)).contains(&element.position))
@@ -232,6 +243,7 @@ fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<Page
     })
 }
 
+/// Executes `SRANDMEMBER`, `HRANDFIELD` or `ZRANDMEMBER` with the batch's random numbers.
 fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     let count = command.get(2).and_then(|count| parse(count));
     if count.is_some_and(|count| count < -crate::table::DRAWS_MAX) {
@@ -241,25 +253,25 @@ fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // Let the server validate the arguments.
     context.call(command)?;
 
-    let all = match name {
+    let candidates = match name {
         "srandmember" => {
-            let members = draw(context, command[1], count.unwrap_or(1))?;
+            let members = choose_from_set(context, command[1], count.unwrap_or(1))?;
             return Ok(match count {
                 Some(_) => Value::Array(members),
-                None => first(members),
+                None => first_or_null(members),
             });
         }
-        "hrandfield" => rows(context.call(&[b"hgetall", command[1]])?, 2),
-        _ => rows(
+        "hrandfield" => sorted_rows(context.call(&[b"hgetall", command[1]])?, 2),
+        _ => sorted_rows(
             context.call(&[b"zrange", command[1], b"0", b"-1", b"withscores"])?,
             2,
         ),
     };
     let Some(count) = count else {
-        return Ok(first(choose(all, 1).concat()));
+        return Ok(first_or_null(choose(candidates, 1).concat()));
     };
 
-    let shape = |mut row: Vec<Value>| {
+    let format_row = |mut row: Vec<Value>| {
         if name == "zrandmember" {
             row[1] = Value::Score(row[1].bytes().to_vec());
         }
@@ -271,11 +283,15 @@ fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
         }
     };
     Ok(Value::Array(
-        choose(all, count).into_iter().flat_map(shape).collect(),
+        choose(candidates, count)
+            .into_iter()
+            .flat_map(format_row)
+            .collect(),
     ))
 }
 
-fn pop(context: Context, command: &[&[u8]]) -> Reply {
+/// Executes `SPOP` by choosing members deterministically and removing them with `SREM`.
+fn pop_members(context: Context, command: &[&[u8]]) -> Reply {
     let count = match command[2..] {
         [] => 1,
         [count] => parse(count)
@@ -285,39 +301,39 @@ fn pop(context: Context, command: &[&[u8]]) -> Reply {
     };
 
     let key = command[1];
-    let members = draw(context, key, count)?;
+    let members = choose_from_set(context, key, count)?;
     if !members.is_empty() {
-        ALIAS.set(Some(b"spop"));
-        call_with(context, b"srem", key, &members)?;
+        EVENT_NAME_OVERRIDE.set(Some(b"spop"));
+        call_with_members(context, b"srem", key, &members)?;
     }
 
     Ok(if command.len() == 2 {
-        first(members)
+        first_or_null(members)
     } else {
         Value::Set(members)
     })
 }
 
-/// Like [`choose`], for the members of the set at `key`.
-fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
+/// Like [`choose`], for the members of the set at `key`, but avoids reading a large set in full.
+fn choose_from_set(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     if HASH.is_some()
         && count >= 0
         && context.call(&[b"scard", key])? > Value::Integer(SORTED_MAX.max(count))
     {
-        return neighbours(context, key, count as usize);
+        return members_from_random_position(context, key, count as usize);
     }
 
-    let members = rows(context.call(&[b"smembers", key])?, 1);
+    let members = sorted_rows(context.call(&[b"smembers", key])?, 1);
     Ok(choose(members, count).concat())
 }
 
 /// Returns the members that follow a random position in `SSCAN` order. Neither that order nor the
 /// cost depends on the size of the hash table.
-fn neighbours(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
+fn members_from_random_position(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
     let mut members = Vec::new();
     let mut from = random::next();
     while members.len() < count {
-        let page = step(context, &[b"sscan", key], from, 10)?;
+        let page = scan_page(context, &[b"sscan", key], from, 10)?;
         members.extend(page.elements.into_iter().flat_map(|element| element.row));
         from = page.next;
     }
@@ -330,25 +346,27 @@ fn neighbours(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
 /// temporary list that holds the members in a fixed order.
 fn sort(context: Context, command: &[&[u8]]) -> Reply {
     let key = command[1];
-    let patterns: Vec<_> = command[2..]
+    let by_options: Vec<_> = command[2..]
         .windows(2)
         .filter(|pair| is_keyword(pair[0], "by"))
         .collect();
     let members = match context.call(&[b"type", key])?.bytes() {
-        b"set" if !patterns.is_empty() => rows(context.call(&[b"smembers", key])?, 1).concat(),
-        b"zset" if patterns.iter().any(|pair| pair[1].contains(&b'*')) => {
+        b"set" if !by_options.is_empty() => {
+            sorted_rows(context.call(&[b"smembers", key])?, 1).concat()
+        }
+        b"zset" if by_options.iter().any(|pair| pair[1].contains(&b'*')) => {
             context.call(&[b"zrange", key, b"0", b"-1"])?.items()
         }
         _ => return context.call(command),
     };
 
-    call_with(context, b"rpush", SCRATCH, &members)?;
-    let reply = context.call(&[&[command[0], SCRATCH], &command[2..]].concat());
-    context.call(&[b"del", SCRATCH])?;
+    call_with_members(context, b"rpush", SCRATCH_KEY, &members)?;
+    let reply = context.call(&[&[command[0], SCRATCH_KEY], &command[2..]].concat());
+    context.call(&[b"del", SCRATCH_KEY])?;
     reply
 }
 
-fn call_with(context: Context, name: &[u8], key: &[u8], members: &[Value]) -> Reply {
+fn call_with_members(context: Context, name: &[u8], key: &[u8], members: &[Value]) -> Reply {
     let members = members.iter().map(Value::bytes);
     let command: Vec<_> = [name, key].into_iter().chain(members).collect();
     context.call(&command)

@@ -27,10 +27,10 @@ thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::n
 
 /// Makes the server exit with its node, which holds the other end of the socket on stdin.
 ///
-/// The server writes a byte once it's ready and exits when it reads one. If the node dies, even by
-/// `kill -9`, the server deletes its files first. Landlock keeps it from removing the empty
-/// directory, so the next node does that.
-pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
+/// The server writes a byte once it's ready, and exits when it reads one. If the node dies instead,
+/// the server first deletes its files. Landlock keeps it from removing the empty directory, so the
+/// next node does that.
+pub(crate) fn exit_with_node(context: Context) -> Result<(), &'static str> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or("the directory of a node")?;
     std::thread::spawn(move || {
         if io::stdin().read_exact(&mut [0]).is_err() {
@@ -38,13 +38,15 @@ pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
         }
         _exit(0)
     });
-    context.on_event(EVENT_LOOP, on_idle)
+    context.subscribe_to_event(EVENT_LOOP, on_idle)
 }
 
+/// Runs in the server's event loop. Tells the node that the server is ready, and reaps finished
+/// snapshot writers.
 extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     static READY: Once = Once::new();
 
-    sandbox::restrict_calls();
+    sandbox::restrict_syscalls();
     READY.call_once(|| {
         _ = io::stdin()
             .as_fd()

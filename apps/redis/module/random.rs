@@ -7,7 +7,6 @@ use crate::{api, files};
 
 thread_local!(static STATE: Cell<u64> = const { Cell::new(0) });
 
-/// The C function behind Lua's `math.randomseed`.
 static SEED_LUA: LazyLock<Option<extern "C" fn(i32)>> = LazyLock::new(|| {
     // SAFETY: the function has this type in Redis and in Valkey.
     [c"redisSrand48", c"serverSrand48"]
@@ -15,7 +14,7 @@ static SEED_LUA: LazyLock<Option<extern "C" fn(i32)>> = LazyLock::new(|| {
         .find_map(|name| unsafe { api::symbol(api::RTLD_DEFAULT, name) })
 });
 
-pub(crate) fn check() -> Result<(), &'static str> {
+pub(crate) fn check_support() -> Result<(), &'static str> {
     SEED_LUA.ok_or("a way to seed the random numbers of Lua")?;
     if !files::is_seeded() {
         return Err("a way to seed its hash tables through LD_PRELOAD");
@@ -27,7 +26,7 @@ pub(crate) fn seed(seed: u64) {
     STATE.set(seed);
 }
 
-/// Advances the SplitMix64 generator.
+/// SplitMix64.
 pub(crate) fn next() -> u64 {
     STATE.set(STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
 

@@ -48,24 +48,22 @@ unsafe extern "C" {
     fn prctl(option: c_int, ...) -> c_int;
 }
 
-/// The server's connection to itself, opened just before seccomp is applied.
 static OWN_CONNECTION: OnceLock<UnixStream> = OnceLock::new();
 
-/// Restricts file access now, and schedules [`restrict_calls`] for before the server loads data.
 pub(crate) fn enter(context: Context) -> Result<(), &'static str> {
     or_exit("Landlock", restrict_files());
-    context.on_event(EVENT_LOADING, on_loading)
+    context.subscribe_to_event(EVENT_LOADING, on_loading)
 }
 
 extern "C" fn on_loading(_: Context, _: ServerEvent, _: u64, _: Handle) {
-    restrict_calls();
+    restrict_syscalls();
 }
 
 fn restrict_files() -> io::Result<()> {
     let on: c_ulong = 1;
     let unused: c_ulong = 0;
     // SAFETY: the call accesses no memory.
-    check(unsafe { prctl(PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) }.into())?;
+    syscall_result(unsafe { prctl(PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) }.into())?;
 
     let Ok(descriptor) = std::env::var(RULESET_VARIABLE) else {
         return Ok(());
@@ -83,30 +81,31 @@ fn restrict_files() -> io::Result<()> {
 
     // The server reads its memory usage from this file. We leak the descriptor because `/proc`
     // would otherwise create a new inode, which the rule wouldn't cover.
-    let statistics = PathRule {
+    let stat_rule = PathRule {
         allowed_access: ACCESS_READ_FILE,
         parent_fd: File::open("/proc/self/stat")?.into_raw_fd(),
     };
     // SAFETY: the calls only read the rule.
     unsafe {
-        check(syscall(
+        syscall_result(syscall(
             LANDLOCK_ADD_RULE,
             ruleset,
             RULE_PATH,
-            &raw const statistics,
+            &raw const stat_rule,
             unused,
         ))?;
-        check(syscall(LANDLOCK_RESTRICT_SELF, ruleset, unused))
+        syscall_result(syscall(LANDLOCK_RESTRICT_SELF, ruleset, unused))
     }
 }
 
-/// Installs the seccomp filter on the first call, and returns the server's connection to itself.
-/// The server must already be listening.
-pub(crate) fn restrict_calls() -> &'static UnixStream {
+/// Installs the seccomp filter on the first call, when the server must already be listening.
+/// Returns the server's connection to itself.
+pub(crate) fn restrict_syscalls() -> &'static UnixStream {
     let restrict = || {
         let connection = UnixStream::connect("socket")?;
         connection.set_nonblocking(true)?;
 
+        // Substitute our pid for the placeholder in the filter's instructions.
         let mut bytes = fs::read(FILTER_FILE)?;
         let instructions = bytes.as_chunks_mut::<8>().0;
         for [_, _, _, _, operand @ ..] in &mut *instructions {
@@ -126,21 +125,22 @@ pub(crate) fn restrict_calls() -> &'static UnixStream {
                 filter: aligned.as_ptr(),
             };
             // SAFETY: the call only reads `program` and its `len` instructions.
-            check(unsafe { syscall(SECCOMP, SET_FILTER, ALL_THREADS, &raw const program) })?;
+            syscall_result(unsafe {
+                syscall(SECCOMP, SET_FILTER, ALL_THREADS, &raw const program)
+            })?;
         }
         Ok(connection)
     };
     OWN_CONNECTION.get_or_init(|| or_exit("seccomp", restrict()))
 }
 
-/// Sends commands to this server as a client, discarding any earlier replies.
 pub(crate) fn send_to_self(commands: &[u8]) -> io::Result<()> {
-    let mut connection = restrict_calls();
+    let mut connection = restrict_syscalls();
     while connection.read(&mut [0; 1024]).is_ok_and(|len| len > 0) {}
     connection.write_all(commands)
 }
 
-fn check(result: c_long) -> io::Result<()> {
+fn syscall_result(result: c_long) -> io::Result<()> {
     match result {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),
@@ -150,9 +150,9 @@ fn check(result: c_long) -> io::Result<()> {
     }
 }
 
-fn or_exit<T>(part: &str, result: io::Result<T>) -> T {
+fn or_exit<T>(mechanism: &str, result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| {
-        eprintln!("cannot confine the server with {part}: {error}");
+        eprintln!("cannot confine the server with {mechanism}: {error}");
         std::process::exit(1)
     })
 }

@@ -1,7 +1,7 @@
 //! Service-wide counters for `INFO`.
 //!
 //! A single server sees only some of the reads and restarts from 0, so the service keeps monotonic
-//! [`Totals`] in its replicated state. Front ends feed them with [`Report`]s of:
+//! [`Totals`] in its replicated state. Front ends send it [`Report`]s with:
 //!
 //! - *Counts* of events such as commands and hits, which are summed.
 //! - *Readings* of counters that every server keeps, such as expired keys. The total follows
@@ -16,10 +16,8 @@ const NAMES_MAX: usize = 2048;
 const NAME_LEN_MAX: usize = 64;
 /// Same limit as in Redis. Scripts can invent any number of error kinds.
 const ERROR_KINDS_MAX: usize = 128;
-/// Limits the server processes whose readings we track.
 const SERVERS_MAX: usize = 32;
 
-// Prefixes of the per-command and per-error counters.
 pub(crate) const CALLS: &str = "calls:";
 pub(crate) const REJECTED: &str = "rejected:";
 pub(crate) const FAILED: &str = "failed:";
@@ -29,7 +27,7 @@ pub(crate) const ERRORS: &str = "errors:";
 pub(crate) struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
-    /// Adds to a counter. New counters are dropped if their name is invalid or there are too many.
+    /// Adds to a counter. A new one is dropped if its name is invalid or there are too many.
     pub(crate) fn add(&mut self, name: &str, count: u64) {
         if let Some(total) = self.0.get_mut(name) {
             *total = total.saturating_add(count);
@@ -49,7 +47,6 @@ impl Counts {
         self.0.get(name).copied().unwrap_or(0)
     }
 
-    /// Iterates over the counters that start with `prefix`, stripping it from their names.
     pub(crate) fn with_prefix<'a>(
         &'a self,
         prefix: &'a str,
@@ -64,19 +61,16 @@ impl Counts {
     }
 }
 
-/// A front end's counts since its last report, along with readings from one server.
 #[derive(Serialize, Deserialize, Default, Debug)]
 pub(crate) struct Report {
     pub(crate) counts: Counts,
-    /// The server process that `readings` came from.
+    /// The server process and log index at which `readings` were taken.
     pub(crate) server: u64,
-    /// The log index at which `readings` were taken.
     pub(crate) index: u64,
     pub(crate) readings: Counts,
 }
 
 impl Report {
-    /// Upper bound on the encoded size in bytes.
     pub(crate) fn len(&self) -> usize {
         let names = self.counts.0.keys().chain(self.readings.0.keys());
         names.map(|name| name.len() + 12).sum::<usize>() + 32
@@ -86,8 +80,8 @@ impl Report {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(crate) struct Totals {
     counts: Counts,
-    /// Per server id, how far each total was ahead of that server's first reading. Least recently
-    /// reported first.
+    /// For each server, how far the totals were ahead of its first readings. Ordered by the time of
+    /// the last report.
     leads: VecDeque<(u64, Counts)>,
     /// Log index of the last `CONFIG RESETSTAT`.
     reset_at: u64,
@@ -98,36 +92,41 @@ impl Totals {
         self.counts.add(name, count);
     }
 
+    /// Adds a report's counts, and raises each total to the server's reading plus its offset.
     pub(crate) fn merge(&mut self, report: &Report) {
         for (name, count) in report.counts.with_prefix("") {
             self.add(name, count);
         }
+
+        // Readings from before a reset would bring back the old values.
         if report.index < self.reset_at {
             return;
         }
 
-        let known = self
+        let known_index = self
             .leads
             .iter()
             .position(|(server, _)| *server == report.server);
-        let (_, mut leads) = known
+        let is_new_server = known_index.is_none();
+        let (_, mut offsets) = known_index
             .and_then(|index| self.leads.remove(index))
             .unwrap_or_default();
+
         for (name, reading) in report.readings.with_prefix("") {
             let total = self.counts.get(name);
-            if known.is_none() {
-                leads.add(name, total.saturating_sub(reading));
+            if is_new_server {
+                offsets.add(name, total.saturating_sub(reading));
             }
-            let target = reading.saturating_add(leads.get(name));
+            let target = reading.saturating_add(offsets.get(name));
             self.add(name, target.saturating_sub(total));
         }
 
         let excess = (self.leads.len() + 1).saturating_sub(SERVERS_MAX);
         self.leads.drain(..excess);
-        self.leads.push_back((report.server, leads));
+        self.leads.push_back((report.server, offsets));
     }
 
-    /// Clears all counters. Every server resets its own at the same log `index`.
+    /// Every server resets its own counters at the same log `index`.
     pub(crate) fn reset(&mut self, index: u64) {
         *self = Self {
             reset_at: index,

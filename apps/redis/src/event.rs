@@ -5,6 +5,14 @@ pub(crate) const CHANNEL: u8 = 0;
 pub(crate) const PATTERN: u8 = 1;
 pub(crate) const SHARD: u8 = 2;
 
+const TAG_CHANGED: u8 = 0;
+const TAG_FLUSHED: u8 = 1;
+const TAG_SWAPPED: u8 = 2;
+const TAG_PUBLISHED: u8 = 3;
+const TAG_DIGEST: u8 = 4;
+const TAG_SCRIPT_WROTE: u8 = 5;
+const TAG_COUNTED: u8 = 6;
+
 /// Limits the bytes that one log entry publishes, so they fit in a session's outbox along with its
 /// replies.
 pub(crate) const PUBLISHED_MAX: usize = 24 << 20;
@@ -16,7 +24,6 @@ pub(crate) enum Event<'a> {
         db: u8,
         key: &'a [u8],
     },
-    /// One or all databases were emptied.
     Flushed,
     Swapped(u8, u8),
     /// A message for the subscribers of `name`: a RESP array, or empty past [`PUBLISHED_MAX`].
@@ -34,24 +41,24 @@ pub(crate) enum Event<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// Appends a tag, two bytes and two length-prefixed strings.
+    /// Appends the event as a tag, two one-byte fields and two length-prefixed strings.
     #[allow(dead_code, reason = "only the module writes events")]
     pub(crate) fn emit(self, out: &mut Vec<u8>) {
-        let number;
+        let count_bytes;
         let (head, strings): (_, [&[u8]; 2]) = match self {
-            Self::Changed { db, key } => ([0, db, 0], [key, b""]),
-            Self::Flushed => ([1, 0, 0], [b"", b""]),
-            Self::Swapped(one, other) => ([2, one, other], [b"", b""]),
+            Self::Changed { db, key } => ([TAG_CHANGED, db, 0], [key, b""]),
+            Self::Flushed => ([TAG_FLUSHED, 0, 0], [b"", b""]),
+            Self::Swapped(one, other) => ([TAG_SWAPPED, one, other], [b"", b""]),
             Self::Published {
                 topic,
                 name,
                 message,
-            } => ([3, topic, 0], [name, message]),
-            Self::ScriptWrote => ([5, 0, 0], [b"", b""]),
-            Self::Digest(digest) => ([4, 0, 0], [digest, b""]),
+            } => ([TAG_PUBLISHED, topic, 0], [name, message]),
+            Self::ScriptWrote => ([TAG_SCRIPT_WROTE, 0, 0], [b"", b""]),
+            Self::Digest(digest) => ([TAG_DIGEST, 0, 0], [digest, b""]),
             Self::Counted(name, count) => {
-                number = count.to_le_bytes();
-                ([6, 0, 0], [name, &number])
+                count_bytes = count.to_le_bytes();
+                ([TAG_COUNTED, 0, 0], [name, &count_bytes])
             }
         };
 
@@ -64,30 +71,30 @@ impl<'a> Event<'a> {
 
     pub(crate) fn parse_all(mut input: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
-            let &[tag, one, other] = input.split_off(..3)? else {
+            let &[tag, first_byte, second_byte] = input.split_off(..3)? else {
                 return None;
             };
-            let mut string = || {
+            let mut next_string = || {
                 let len = u32::from_le_bytes(input.split_off(..4)?.try_into().ok()?);
                 input.split_off(..len as usize)
             };
-            let first = string()?;
-            let second = string()?;
+            let first = next_string()?;
+            let second = next_string()?;
 
             Some(match tag {
-                0 => Self::Changed {
-                    db: one,
+                TAG_CHANGED => Self::Changed {
+                    db: first_byte,
                     key: first,
                 },
-                1 => Self::Flushed,
-                2 => Self::Swapped(one, other),
-                3 => Self::Published {
-                    topic: one,
+                TAG_FLUSHED => Self::Flushed,
+                TAG_SWAPPED => Self::Swapped(first_byte, second_byte),
+                TAG_PUBLISHED => Self::Published {
+                    topic: first_byte,
                     name: first,
                     message: second,
                 },
-                4 => Self::Digest(first),
-                6 => Self::Counted(first, u64::from_le_bytes(second.try_into().ok()?)),
+                TAG_DIGEST => Self::Digest(first),
+                TAG_COUNTED => Self::Counted(first, u64::from_le_bytes(second.try_into().ok()?)),
                 _ => Self::ScriptWrote,
             })
         })

@@ -26,9 +26,8 @@ pub use json::Json;
 pub use server::sandbox;
 pub use service::Redis;
 
-/// Default `limits.log_bytes_max`, four times the largest request.
+/// Both defaults are four times the largest request or reply.
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// Default `limits.reply_cache_bytes_max`, four times the largest reply.
 const REPLY_CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Replaces the generic defaults in `config` with those for Redis, and clamps `limits.reply_max` to
@@ -48,7 +47,7 @@ pub fn configure(config: &mut ClusterConfig) {
     } else {
         limits.reply_max
     };
-    // Messages to a front end need at least the default.
+    // Messages to a front end don't fit in less than the default.
     limits.reply_max = reply_max.clamp(default.reply_max, request::LEN_MAX);
 
     // The data lives in the server, so the log would otherwise dominate the node's memory.
@@ -56,7 +55,8 @@ pub fn configure(config: &mut ClusterConfig) {
         limits.log_bytes_max = LOG_BYTES_MAX;
     }
 
-    // A round trip to the server outlasts a spin, and spinning followers wake on every request.
+    // A round trip to the server takes longer than a spin, and spinning followers would wake on
+    // every request.
     if config.spin_us == ClusterConfig::SPIN_US_DEFAULT {
         config.spin_us = 0;
     }

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Limits `users` and `listeners`. A full set may be missing hosts.
+/// A full set of hosts may be incomplete.
 pub(crate) const HOSTS_MAX: usize = 192;
-/// Limits host and master names, in bytes.
 pub(crate) const NAME_LEN_MAX: usize = 255;
 
 /// A hash of a client's IP address. Collisions only cause extra messages.
@@ -14,7 +13,6 @@ pub(crate) type Host = u16;
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Listing {
-    /// The master name that Sentinel clients look up.
     pub(crate) master: String,
     /// Hash of the machine and network namespace.
     pub(crate) machine: u64,
@@ -22,7 +20,7 @@ pub(crate) struct Listing {
     pub(crate) port: u16,
     /// Hosts with a connection that accesses data.
     pub(crate) users: BTreeSet<Host>,
-    /// Hosts with a connection that has queried the master and subscribed to Sentinel events.
+    /// Hosts that have queried the master and subscribed to Sentinel events.
     pub(crate) listeners: BTreeSet<Host>,
 }
 
@@ -53,7 +51,6 @@ impl Listing {
             && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
     }
 
-    /// Upper bound on the encoded size in bytes.
     pub(crate) fn len(&self) -> usize {
         2 * NAME_LEN_MAX + 3 * (self.users.len() + self.listeners.len()) + 32
     }

@@ -19,7 +19,10 @@ pub(crate) const LAST: u8 = 2;
 pub(crate) enum Notice {
     /// The payload holds the replies to the first `answered` commands. The rest had no effect, and
     /// must be resent.
-    Done { connection: u64, answered: usize },
+    Done {
+        connection: u64,
+        answered: usize,
+    },
     /// A command such as `BLPOP` is blocked. Always sent as a message, so `Done` can't overtake it.
     Blocked(u64),
     /// A read's reply is too large for one burst. Resend it with a
@@ -41,7 +44,6 @@ pub(crate) enum Notice {
     WakeUp,
     /// A newer front end has taken over this address, which ended our waits and subscriptions.
     Replaced,
-    /// Sent on request, and after a setting changes.
     Status(Status),
     /// A random id for the node that executed one of the front end's own reads.
     Node(u64),
@@ -71,8 +73,9 @@ pub(crate) struct Status {
 impl Notice {
     pub(crate) fn emit(&self, payload: &[u8], mut write: impl FnMut(&[u8])) {
         let head = (self, payload.len());
+        // Most heads fit on the stack.
         match postcard::to_slice(&head, &mut [0; 32]) {
-            Ok(short) => write(short),
+            Ok(encoded) => write(encoded),
             Err(_) => write(&hovercraft::service::encode(&head)),
         }
         write(payload);

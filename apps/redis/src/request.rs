@@ -16,15 +16,13 @@ use crate::listing::Listing;
 use crate::resp::{Blob, Command, Pipeline, write};
 use crate::table::Kind;
 
-/// Size limit for a request or reply.
 pub(crate) const LEN_MAX: usize = 16 << 20;
 pub(crate) const PARTS_MAX: usize = 64;
 /// Upper bound on the framing in a request or reply.
 pub(crate) const OVERHEAD_MAX: usize = 4096;
 pub(crate) const DATABASES: u8 = 16;
 
-/// The connection id for the front end's own commands.
-pub(crate) const OWN: u64 = 0;
+pub(crate) const PROBE_CONNECTION: u64 = 0;
 
 /// Limits the output in one reply, except with [`Route::Reply`].
 pub(crate) const BURST_MAX: usize = 512 << 10;
@@ -48,9 +46,9 @@ pub(crate) struct Request {
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Origin {
     /// Hash of the machine and listening address. Only one process can listen there, so a newer one
-    /// has replaced any older one.
+    /// replaces any older one.
     pub(crate) place: u64,
-    /// Start time, by the machine's own clock.
+    /// By the machine's own clock.
     pub(crate) started: u64,
 }
 
@@ -101,7 +99,6 @@ pub(crate) enum Job {
     Commands(Pipeline),
     Transaction(Vec<Command>, Vec<Watched>),
     Watch(Vec<Blob>),
-    /// `CLIENT UNBLOCK` of another connection.
     Unblock {
         connection: u64,
         with_error: bool,
@@ -111,11 +108,10 @@ pub(crate) enum Job {
     /// Answers `Notice::WakeUp`, which proves that the front end is alive and retries its blocked
     /// commands.
     Collect,
-    /// Adds to the `INFO` counters, and publishes the front end's listing.
     Report(Box<Report>, Box<Listing>),
 }
 
-/// A watched key, with the log index of the `WATCH` and whether the key existed then.
+/// A watched key, and its state as of the `WATCH`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(crate) struct Watched {
     pub(crate) db: u8,
@@ -139,8 +135,8 @@ impl Part {
 }
 
 impl Job {
-    /// Decodes a job from `rest`, a suffix of `request`. Commands are decoded by hand so that they
-    /// share its memory, because Serde would copy them.
+    /// Decodes a job from `rest`, a suffix of `request`. Commands are decoded by hand to share its
+    /// memory, because Serde would copy them.
     fn decode(rest: &mut &[u8], request: &Bytes) -> Option<Self> {
         let Some(commands) = rest.strip_prefix(&[COMMANDS]) else {
             return decode_next(rest);
@@ -200,9 +196,8 @@ impl Job {
         }
     }
 
-    /// Upper bound on the encoded size in bytes.
     pub(crate) fn len(&self) -> usize {
-        let keys = match self {
+        let other_len = match self {
             Self::Transaction(_, watched) => {
                 watched.iter().map(|watched| watched.key.len() + 16).sum()
             }
@@ -210,14 +205,15 @@ impl Job {
             Self::Report(report, listing) => report.len() + listing.len(),
             _ => 0,
         };
-        let commands: usize = self
+        let commands_len: usize = self
             .commands()
             .iter()
             .map(|command| command.bytes.len() + 4)
             .sum();
-        keys + commands
+        other_len + commands_len
     }
 
+    /// Whether a front end could have sent this job.
     fn is_valid(&self) -> bool {
         match self {
             Self::Commands(commands) if matches!(&commands[..], [only] if must_run_alone(only)) => {

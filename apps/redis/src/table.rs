@@ -44,7 +44,6 @@ impl Kind {
     }
 }
 
-/// A row of the command table.
 #[derive(Debug)]
 pub(crate) struct Spec {
     /// In lower case, such as `get` or `config|get`.
@@ -56,15 +55,14 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    /// Looks up a command by its first two arguments.
     pub(crate) fn find(name: &[u8], second: Option<&[u8]>) -> Option<&'static Self> {
-        let spec = row(&[name])?;
+        let spec = lookup(&[name])?;
         if name.contains(&b'|') {
             return None;
         }
 
         match second {
-            Some(second) if spec.has_subcommands => row(&[name, b"|", second]).or(Some(spec)),
+            Some(second) if spec.has_subcommands => lookup(&[name, b"|", second]).or(Some(spec)),
             _ => Some(spec),
         }
     }
@@ -84,7 +82,8 @@ pub(crate) fn is_keyword(argument: &[u8], keyword: &str) -> bool {
     }
 }
 
-fn row(pieces: &[&[u8]]) -> Option<&'static Spec> {
+/// Looks up the concatenation of `pieces`, ignoring case.
+fn lookup(pieces: &[&[u8]]) -> Option<&'static Spec> {
     let mut name = [0; 32];
     let mut len = 0;
     for piece in pieces {
@@ -128,6 +127,7 @@ static SPECS: LazyLock<HashMap<&[u8], Spec, BuildHasherDefault<NameHasher>>> =
             }
         }
 
+        // A command with subcommands is a container, unless it has a row of its own.
         for (name, _) in ROWS
             .iter()
             .flat_map(|(_, rows)| rows.split_whitespace())

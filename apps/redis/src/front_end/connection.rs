@@ -10,7 +10,7 @@ use std::time::Duration;
 use hovercraft::Instant;
 use mio::event::Event;
 
-use super::listening::Listening;
+use super::listening::SentinelSubscriptions;
 use super::probe::Probe;
 use super::scripts::Scripts;
 use super::sentinel::{self, Changes, Cluster, SWITCH, Sentinel, Usage};
@@ -27,22 +27,19 @@ use crate::table::{Kind, is_keyword};
 const OUTPUT_MAX: usize = 32 << 20;
 /// How long full output can go without progress before we assume the client isn't reading.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Initial limit on the commands in a part.
+/// The *window* limits the number of commands in a part.
 const WINDOW_START: usize = 16;
 const WINDOW_MAX: usize = 256;
 /// Target size of the replies to one part, which the server holds in memory all at once.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Size limit for commands before `AUTH`.
 const UNAUTHENTICATED_LEN_MAX: usize = 16 << 10;
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 
-/// The front end state that commands depend on.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     pub(super) now: Instant,
-    /// Size limit for a command or transaction, in bytes.
     pub(super) len_max: usize,
     pub(super) nodes: usize,
     pub(super) allows_debugging: bool,
@@ -61,30 +58,26 @@ impl Context<'_> {
     }
 }
 
-/// Why [`Connection::serve`] returned.
 #[derive(Debug)]
-pub(super) enum Served {
-    /// Waiting for the socket or the cluster, or closing.
+pub(super) enum ServeOutcome {
     Waiting,
     /// There's more to do, but other connections get a turn first.
     Yielded,
-    /// The output is full. Serve again after [`STALL_TIMEOUT`].
+    /// The output buffer is full.
     Stalled,
     /// Send this part over the given user's link.
     Send(usize, Part),
     /// The caller must [`answer`](Connection::answer) this `CLIENT INFO`, `LIST` or `KILL`.
-    AboutClients(Command),
-    /// Answer `SYNC` with an RDB file, exported with the given user's permissions.
+    ClientCommand(Command),
+    /// Answer `SYNC` with an RDB file, exported as the given user.
     Export(usize),
 }
 
-/// What to do with the command at the head of the queue.
 enum Step {
     Reply(Vec<u8>),
     Send(Job),
-    AboutClients,
+    ClientCommand,
     Export(usize),
-    /// The command has already been answered, or will be later.
     Nothing,
 }
 
@@ -94,22 +87,19 @@ impl Step {
     }
 }
 
-/// The next step, or an error reply.
-type Handled = Result<Step, String>;
+type DispatchResult = Result<Step, String>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Idle,
-    /// The commands at the head of the queue are waiting for the cluster.
+    /// Waiting for the cluster.
     InFlight,
     /// The first command is blocked in the service, like `BLPOP`.
     Blocked,
 }
 
-/// Tracks a client whose output buffer is full.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
-    /// The last value of [`Stream::progress`].
     progress: u64,
     progress_at: Instant,
     /// The later of `progress_at` and our last read from the client.
@@ -118,7 +108,7 @@ struct Stall {
 
 /// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Replying {
+enum ReplyMode {
     On,
     Off,
     SkipOne,
@@ -127,13 +117,12 @@ enum Replying {
 #[derive(Clone, Debug)]
 enum Input {
     Command(Command),
-    /// The error for an unknown command or wrong argument count.
+    /// An unknown command or wrong argument count.
     Invalid(String),
-    /// A protocol error, after which the connection is closed.
+    /// A protocol error, which closes the connection.
     Fatal(String),
 }
 
-/// Set by `CLIENT SETNAME` and `CLIENT SETINFO`.
 #[derive(Debug, Default)]
 struct Labels {
     name: String,
@@ -150,11 +139,10 @@ pub(super) struct Connection {
     stall: Option<Stall>,
     parser: Parser,
     queue: VecDeque<Input>,
-    /// Bytes added to `queue` since it was last empty.
+    /// Since `queue` was last empty.
     queued: usize,
-    /// Limits the commands in the next part.
     window: usize,
-    /// Whether reads and writes need separate parts, because the user is read-only.
+    /// Set once the user turns out to be read-only.
     separates_writes: bool,
     /// Size of the last part's replies, as an estimate for the next.
     output_len: usize,
@@ -165,19 +153,15 @@ pub(super) struct Connection {
     wants_only_rdb: bool,
     /// Index into [`Users`], or `None` before `AUTH`.
     user: Option<usize>,
-    /// The user that `RESET` restores.
     initial_user: Option<usize>,
-    /// Whether the client has used Sentinel's password, commands or channels.
     is_sentinel_client: bool,
-    /// Whether the client has queried the master's address.
-    has_asked: bool,
+    has_queried_master: bool,
     /// Whether the client has done anything that a Sentinel client wouldn't.
     uses_data: bool,
-    listening: Listening,
-    /// Commands not yet passed to [`record_stats`](Self::record_stats).
+    listening: SentinelSubscriptions,
     answered: Vec<Answered>,
     mode: Mode,
-    replying: Replying,
+    reply_mode: ReplyMode,
     transaction: Transaction,
     /// Number of subscriptions, by topic.
     subscriptions: [usize; 3],
@@ -188,7 +172,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection logged in as `user`, or one that requires `AUTH` if that's `None`.
+    /// Creates a connection, which requires `AUTH` if `user` is `None`.
     pub(super) fn new(
         id: u64,
         stream: Stream,
@@ -215,12 +199,12 @@ impl Connection {
             user,
             initial_user: user,
             is_sentinel_client: false,
-            has_asked: false,
+            has_queried_master: false,
             uses_data: false,
-            listening: Listening::default(),
+            listening: SentinelSubscriptions::default(),
             answered: Vec::new(),
             mode: Mode::default(),
-            replying: Replying::On,
+            reply_mode: ReplyMode::On,
             transaction: Transaction::default(),
             subscriptions: [0; 3],
             labels: Labels::default(),
@@ -250,7 +234,6 @@ impl Connection {
         self.mode.resp3
     }
 
-    /// Whether a command is waiting for the cluster, or for a script to end.
     pub(super) fn is_waiting(&self) -> bool {
         self.phase != Phase::Idle
     }
@@ -267,11 +250,11 @@ impl Connection {
         Usage {
             host: self.host,
             is_user: self.uses_data,
-            is_listener: self.has_asked && !self.listening.is_empty(),
+            is_listener: self.has_queried_master && !self.listening.is_empty(),
         }
     }
 
-    /// Whether the client treats us as a Sentinel. The same port also serves as the master.
+    /// Whether the client treats us as a Sentinel rather than as the master, which shares the port.
     fn expects_sentinel(&self) -> bool {
         self.is_sentinel_client && !self.uses_data
     }
@@ -281,11 +264,11 @@ impl Connection {
             at: self.stream.local_address(),
             host: self.host,
             resp3: self.mode.resp3,
-            has_asked: self.has_asked,
+            has_queried_master: self.has_queried_master,
         }
     }
 
-    /// Whether RESP2 restricts the client to subscription commands, `PING`, `QUIT` and `RESET`.
+    /// Whether RESP2 only allows subscription commands, `PING`, `QUIT` and `RESET`.
     fn is_in_subscriber_mode(&self) -> bool {
         (self.is_subscribed() || !self.listening.is_empty()) && !self.mode.resp3
     }
@@ -294,7 +277,6 @@ impl Connection {
         self.queue.is_empty()
     }
 
-    /// Returns the oldest unanswered command, if it's valid.
     pub(super) fn first_command(&self) -> Option<&Command> {
         match self.queue.front() {
             Some(Input::Command(command)) => Some(command),
@@ -311,7 +293,6 @@ impl Connection {
             || (self.is_blocked() && self.stream.has_hung_up())
     }
 
-    /// Returns the memory used by buffers, in bytes.
     pub(super) fn memory(&self) -> usize {
         let Labels {
             name,
@@ -331,7 +312,6 @@ impl Connection {
         self.stream.on_event(event);
     }
 
-    /// Applies the result of a batched read or write.
     pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
         self.stream.transferred(transferred);
     }
@@ -340,25 +320,24 @@ impl Connection {
         self.stream.flush();
     }
 
-    /// Executes commands until the connection has to wait.
-    ///
-    /// For fairness, each call answers a limited number of commands and reads into `scratch` once.
-    pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
+    /// Executes commands until the connection has to wait. For fairness, each call answers a
+    /// limited number of commands and reads the socket only once.
+    pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> ServeOutcome {
         let yield_if = |has_more| {
             if has_more {
-                Served::Yielded
+                ServeOutcome::Yielded
             } else {
-                Served::Waiting
+                ServeOutcome::Waiting
             }
         };
 
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
             if self.answered.len() > 2 * WINDOW_MAX {
-                return Served::Yielded;
+                return ServeOutcome::Yielded;
             }
             if self.stream.output().len() >= OUTPUT_MAX
-                && let Some(served) = self.await_reader(context.now, scratch)
+                && let Some(served) = self.apply_backpressure(context.now, scratch)
             {
                 return served;
             }
@@ -367,8 +346,8 @@ impl Connection {
             match self.queue.front().cloned() {
                 Some(Input::Command(command)) => match self.dispatch(&command, context) {
                     Ok(Step::Send(job)) => return self.send(job, context),
-                    Ok(Step::AboutClients) => return Served::AboutClients(command),
-                    Ok(Step::Export(user)) => return Served::Export(user),
+                    Ok(Step::ClientCommand) => return ServeOutcome::ClientCommand(command),
+                    Ok(Step::Export(user)) => return ServeOutcome::Export(user),
                     Ok(Step::Reply(reply)) => self.answer(1, &reply),
                     Ok(Step::Nothing) => {}
                     Err(error) => self.reject(&error),
@@ -388,8 +367,8 @@ impl Connection {
             }
         }
 
-        // We only see a blocked client's EOF after the rest of its input. And a client that sent
-        // `QUIT` or a bad command may not read its replies until it's done sending.
+        // Keep reading, because a blocked client's EOF comes after the rest of its input, and a
+        // client that we're closing may not read its replies until it's done sending.
         let has_read = (self.is_blocked() || self.is_closing) && self.read_ahead(scratch);
         if self.is_closing {
             self.stream.input_mut().clear();
@@ -397,18 +376,19 @@ impl Connection {
         yield_if(has_read)
     }
 
-    /// Applies backpressure while the output is full. Returns `None` if the next command must run
-    /// anyway.
+    /// Applies backpressure while the output buffer is full. Returns `None` if the next command
+    /// must run anyway.
     ///
-    /// Commands wait as long as the client keeps reading. One that has stopped may be stuck sending
-    /// the rest of its pipeline, or waiting for a command to take effect, because Redis itself
-    /// never pushes back. We then buffer input, which is smaller than its replies, and only execute
-    /// it as a last resort. The memory limit for all connections bounds both buffers.
-    fn await_reader(&mut self, now: Instant, scratch: &mut [u8]) -> Option<Served> {
+    /// Commands wait as long as the client keeps reading. Redis never pushes back, so a client that
+    /// stops reading may be stuck sending the rest of its pipeline, or waiting for a command to
+    /// take effect. After one timeout we therefore buffer its input, which is smaller than the
+    /// replies, and after another we execute it. The memory limit for all connections bounds both
+    /// buffers.
+    fn apply_backpressure(&mut self, now: Instant, scratch: &mut [u8]) -> Option<ServeOutcome> {
         self.stream.flush();
         if self.stream.output().len() < OUTPUT_MAX {
             self.stall = None;
-            return Some(Served::Yielded);
+            return Some(ServeOutcome::Yielded);
         }
 
         let progress = self.stream.progress();
@@ -420,7 +400,8 @@ impl Connection {
                 read_at: now,
             },
         };
-        let has_read = now >= stall.progress_at + STALL_TIMEOUT && self.read_ahead(scratch);
+        let has_stopped_reading = now >= stall.progress_at + STALL_TIMEOUT;
+        let has_read = has_stopped_reading && self.read_ahead(scratch);
         if has_read {
             stall.read_at = now;
         }
@@ -429,9 +410,9 @@ impl Connection {
         if now >= stall.read_at + STALL_TIMEOUT {
             None
         } else if has_read {
-            Some(Served::Yielded)
+            Some(ServeOutcome::Yielded)
         } else {
-            Some(Served::Stalled)
+            Some(ServeOutcome::Stalled)
         }
     }
 
@@ -442,17 +423,18 @@ impl Connection {
         self.stream.is_readable() && self.stream.fill(scratch) && self.stream.input().len() > len
     }
 
-    /// Moves complete commands from the input buffer to the queue.
     fn parse(&mut self, len_max: usize) {
-        let (count, len_max) = if self.user.is_some() {
+        let (queue_len_max, len_max) = if self.user.is_some() {
             (self.window, len_max)
         } else {
             (1, UNAUTHENTICATED_LEN_MAX)
         };
 
         let input = self.stream.input_mut();
-        let before = input.len();
-        while self.queue.len() < count && !matches!(self.queue.back(), Some(Input::Fatal(_))) {
+        let len_before = input.len();
+        while self.queue.len() < queue_len_max
+            && !matches!(self.queue.back(), Some(Input::Fatal(_)))
+        {
             let parsed = match self.parser.next(input, len_max) {
                 Ok(None) => break,
                 Ok(Some(bytes)) => Command::new(bytes).map_or_else(Input::Invalid, Input::Command),
@@ -461,7 +443,7 @@ impl Connection {
             self.queue.push_back(parsed);
         }
 
-        let consumed = before - input.len();
+        let consumed = len_before - input.len();
         self.queued = if self.queue.is_empty() {
             0
         } else {
@@ -474,19 +456,25 @@ impl Connection {
         }
     }
 
-    fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
+    /// Decides whether to answer `command` locally, queue it in a transaction or send it to the
+    /// cluster. The error is a reply for the client.
+    fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         self.last_command = command.name;
         self.last_command_at = context.now;
+
         if let Some(refusal) = self.refusal(command, context) {
             // Closing makes client libraries query the sentinels again.
             self.is_closing = true;
             return Err(refusal.into());
         }
+
         if let Some(step) = self.negotiate_export(command) {
             return Ok(step);
         }
+
         if let Err(error) = self.permit(command, context) {
-            // Web pages can smuggle commands in an HTTP body, and a monitor would wait forever.
+            // Close on HTTP, in whose body a web page can smuggle commands, and on `MONITOR`, whose
+            // client would wait forever.
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
             if command.name == "exec" {
                 self.transaction = Transaction::default();
@@ -515,7 +503,7 @@ impl Connection {
             "ping" if command.len() == 1 && context.scripts.may_become_busy() => {
                 Ok(Step::Reply(b"+PONG\r\n".into()))
             }
-            // The client would wait forever with a stale cache.
+            // Without tracking, the client's cache would stay stale forever.
             "subscribe" if command.has(1, "__redis__:invalidate") => {
                 Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
             }
@@ -538,7 +526,6 @@ impl Connection {
         }
     }
 
-    /// Answers `INFO`, `ROLE` or `PING` the way a sentinel does.
     fn reply_as_sentinel(&self, command: &Command, context: &Context<'_>) -> Vec<u8> {
         match command.name {
             "info" => {
@@ -553,12 +540,14 @@ impl Connection {
         }
     }
 
-    /// Handles the `REPLCONF` and `SYNC` of `redis-cli --rdb`, but not those of a real replica.
+    /// Handles the `REPLCONF` and `SYNC` that `redis-cli --rdb` sends. Returns `None` for any other
+    /// command, including those of a real replica.
     fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
         let user = self.user?;
         if self.transaction.is_open() || self.is_subscribed() {
             return None;
         }
+
         match command.name {
             "replconf" if is_keyword(command.argument(1), "capa") => {}
             "replconf" if is_keyword(command.argument(1), "rdb-only") && command.len() == 3 => {
@@ -573,19 +562,20 @@ impl Connection {
         Some(Step::ok())
     }
 
-    /// Writes a chunk of the reply to `SYNC`. Returns false if the client is going away.
+    /// Returns false if the client is going away.
     pub(super) fn write_export(&mut self, bytes: &[u8]) -> bool {
         let is_open = !self.is_closing && !self.stream.has_hung_up();
         self.stream.write(if is_open { bytes } else { b"" });
         is_open
     }
 
-    fn send(&mut self, job: Job, context: &mut Context<'_>) -> Served {
+    /// Marks `job` as in flight, and wraps it in a part for the user's link.
+    fn send(&mut self, job: Job, context: &mut Context<'_>) -> ServeOutcome {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
 
-        // Health checks don't count, nor does the channel that StackExchange.Redis subscribes to on
-        // every sentinel.
+        // Neither health checks nor StackExchange.Redis's subscription on every sentinel make this
+        // a data client.
         let is_neutral = |command: &Command| {
             matches!(command.name, "ping" | "info")
                 || (self.is_sentinel_client && command.kind == Kind::Subscription)
@@ -595,23 +585,23 @@ impl Connection {
         let user = self
             .user
             .expect("a connection needs `AUTH` before it sends anything");
-        // We can't know whether a script adds data until it runs.
-        let is_out_of_memory = context.probe.is_out_of_memory()
-            && job
-                .commands()
-                .iter()
-                .any(|command| command.kind == Kind::Script);
+
+        // Only the server can tell whether a script adds data, so it enforces the limit.
+        let is_script = |command: &Command| command.kind == Kind::Script;
+        let is_out_of_memory =
+            context.probe.is_out_of_memory() && job.commands().iter().any(is_script);
         let mode = Mode {
             is_out_of_memory,
             ..self.mode
         };
+
         let part = Part {
             connection: self.id,
             mode,
             job,
             output_len: self.output_len,
         };
-        Served::Send(user, part)
+        ServeOutcome::Send(user, part)
     }
 
     /// Whether we answer this command as a sentinel, which needs neither a user nor the cluster.
@@ -625,7 +615,7 @@ impl Connection {
             "info" => self.expects_sentinel(),
             "role" => self.expects_sentinel() && self.user.is_none(),
             _ if command.kind != Kind::Subscription || self.is_subscribed() => false,
-            // Lettuce starts with `PSUBSCRIBE *`. For other names, a client that's missing its
+            // Lettuce starts with `PSUBSCRIBE *`. Any other client that subscribes without a
             // password should get an error rather than silence.
             name => {
                 let is_lettuce =
@@ -637,11 +627,11 @@ impl Connection {
         }
     }
 
-    fn may_ask_sentinel(&self, users: &Users) -> bool {
+    fn can_query_sentinel(&self, users: &Users) -> bool {
         self.user.is_some() || self.is_sentinel_client || users.is_sentinel_open()
     }
 
-    /// Returns an error reply if `command` needs the cluster and that's unreachable.
+    /// Returns an error reply if `command` needs the cluster while it's unreachable.
     fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
         let refusal = context.probe.refusal()?;
         let is_local =
@@ -657,7 +647,7 @@ impl Connection {
         let &Command { name, kind, .. } = command;
         if self.user.is_none()
             && !matches!(name, "auth" | "hello" | "quit" | "reset")
-            && !(self.may_ask_sentinel(context.users) && self.is_for_sentinel(command))
+            && !(self.can_query_sentinel(context.users) && self.is_for_sentinel(command))
         {
             return Err("NOAUTH Authentication required.".into());
         }
@@ -681,9 +671,11 @@ impl Connection {
         }
 
         // A client may need to load a script in order to free memory.
-        let grows = |command: &Command| command.kind == Kind::Grow && command.name != "script|load";
+        let adds_data =
+            |command: &Command| command.kind == Kind::Grow && command.name != "script|load";
         if context.probe.is_out_of_memory()
-            && (grows(command) || (name == "exec" && self.queued_commands().iter().any(grows)))
+            && (adds_data(command)
+                || (name == "exec" && self.queued_commands().iter().any(adds_data)))
         {
             return Err("OOM command not allowed when used memory > 'maxmemory'.".into());
         }
@@ -691,14 +683,14 @@ impl Connection {
         context.scripts.permit(name, kind, context.now)
     }
 
-    /// Returns `first` and the commands after it that can share its part.
+    /// Returns `first` and the queued commands after it that can be sent in the same part.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
-        let is_alone = |command: &Command| {
-            must_run_alone(command) || command.kind == Kind::Connection || command.is_amended()
+        let needs_own_part = |command: &Command| {
+            must_run_alone(command) || command.kind == Kind::Connection || command.needs_patching()
         };
         if self.queue.len() == 1
-            || is_alone(first)
-            || self.replying == Replying::SkipOne
+            || needs_own_part(first)
+            || self.reply_mode == ReplyMode::SkipOne
             || self.mode.route != Route::Undecided
         {
             return Pipeline::One(first.clone());
@@ -706,21 +698,21 @@ impl Connection {
 
         let mut commands = Vec::new();
         let mut len = 0;
-        let mut writes = false;
-        let mut needs_read = false;
+        let mut has_write = false;
+        let mut needs_read_request = false;
         for input in self.queue.iter().take(self.window) {
             let Input::Command(command) = input else {
                 break;
             };
             len += command.bytes.len() + 4;
-            writes |= command.writes();
-            // These would be sorted or rejected inside a write.
-            needs_read |= matches!(command.kind, Kind::Unordered | Kind::Process);
+            has_write |= command.writes();
+            // In a write request, the server would sort these commands' replies or reject them.
+            needs_read_request |= matches!(command.kind, Kind::Unordered | Kind::Process);
 
             if !commands.is_empty() {
-                let conflicts = (writes && needs_read)
+                let conflicts = (has_write && needs_read_request)
                     || (self.separates_writes && command.writes() != first.writes());
-                let fits = !is_alone(command) && len <= context.len_max && !conflicts;
+                let fits = !needs_own_part(command) && len <= context.len_max && !conflicts;
                 if !fits || self.permit(command, context).is_err() {
                     break;
                 }
@@ -731,7 +723,7 @@ impl Connection {
     }
 
     /// Executes a command that doesn't touch data, such as `AUTH` or `SELECT`.
-    fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
+    fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> DispatchResult {
         let name_words = if command.name.contains('|') { 2 } else { 1 };
         let arguments: Vec<_> = command.arguments().skip(name_words).collect();
         match (command.name, &arguments[..]) {
@@ -756,29 +748,34 @@ impl Connection {
             ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => {
                 self.labels.lib_version = label(name)?
             }
-            ("client|reply", [how]) if is_keyword(how, "on") => self.replying = Replying::On,
-            ("client|reply", [how]) if is_keyword(how, "off") => self.replying = Replying::Off,
+            ("client|reply", [how]) if is_keyword(how, "on") => self.reply_mode = ReplyMode::On,
+            ("client|reply", [how]) if is_keyword(how, "off") => self.reply_mode = ReplyMode::Off,
             ("client|reply", [how]) if is_keyword(how, "skip") => {
                 self.answer(1, b"");
-                if self.replying == Replying::On {
-                    self.replying = Replying::SkipOne;
+                if self.reply_mode == ReplyMode::On {
+                    self.reply_mode = ReplyMode::SkipOne;
                 }
                 return Ok(Step::Nothing);
             }
             ("script|kill" | "function|kill", _) => {
-                context.scripts.await_end(self.id)?;
+                context.scripts.add_killer(self.id)?;
                 self.phase = Phase::InFlight;
                 return Ok(Step::Nothing);
             }
             ("reset", _) if self.is_subscribed() => return Ok(Step::Send(Job::Leave)),
             ("client|unblock", _) => return unblock(&arguments),
-            ("client|info" | "client|list" | "client|kill", _) => return Ok(Step::AboutClients),
-            (name, _) => return self.reply_to(name, &arguments, context).map(Step::Reply),
+            ("client|info" | "client|list" | "client|kill", _) => return Ok(Step::ClientCommand),
+            (name, _) => {
+                return self
+                    .execute_with_reply(name, &arguments, context)
+                    .map(Step::Reply);
+            }
         }
         Ok(Step::ok())
     }
 
-    fn reply_to(
+    /// Executes the connection commands whose reply is more than `OK`.
+    fn execute_with_reply(
         &mut self,
         name: &str,
         arguments: &[&[u8]],
@@ -794,7 +791,7 @@ impl Connection {
             "sentinel" => {
                 let client = self.as_client();
                 self.is_sentinel_client = true;
-                self.has_asked |= sentinel::asks_for_address(arguments[0]);
+                self.has_queried_master |= sentinel::is_address_query(arguments[0]);
                 context
                     .sentinel
                     .execute(arguments, client, context.cluster())?
@@ -821,16 +818,17 @@ impl Connection {
     fn reset(&mut self) {
         self.user = self.initial_user;
         self.mode = Mode::default();
-        self.replying = Replying::On;
+        self.reply_mode = ReplyMode::On;
         self.transaction = Transaction::default();
         self.subscriptions = [0; 3];
         self.labels.name = String::new();
         self.is_sentinel_client = false;
-        self.has_asked = false;
+        self.has_queried_master = false;
         self.uses_data = false;
-        self.listening = Listening::default();
+        self.listening = SentinelSubscriptions::default();
     }
 
+    /// Logs in as the user `name`, or as a Sentinel client if `password` is Sentinel's.
     fn authenticate(
         &mut self,
         name: &[u8],
@@ -852,6 +850,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Executes `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, arguments: &[&[u8]], context: &Context<'_>) -> Result<Vec<u8>, String> {
         let resp3 = match arguments.first().map(|version| read::number(version)) {
             None => self.mode.resp3,
@@ -882,7 +881,7 @@ impl Connection {
             };
         }
 
-        if !self.may_ask_sentinel(context.users) {
+        if !self.can_query_sentinel(context.users) {
             return Err(
                 "NOAUTH HELLO must be called with the client already authenticated, or with AUTH"
                     .into(),
@@ -907,26 +906,23 @@ impl Connection {
         Ok(write::map(&fields, resp3))
     }
 
-    /// Dequeues `count` commands and writes `output` as their replies.
+    /// Dequeues `count` commands, records their outcomes for the statistics, and writes `output` as
+    /// their replies.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        // Skip parsing unless a line starts with `-`. Searching for the byte alone is faster, so we
-        // try that first.
+        // We only need to parse the replies if a line starts with `-`. Searching for that byte
+        // alone is faster, so we try it first.
         let may_have_error = || {
             output.starts_with(b"-")
                 || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-")
         };
-        let mut rest = if count > 1 && !may_have_error() {
+        let mut unparsed = if count > 1 && !may_have_error() {
             &[]
         } else {
             output
         };
 
         for (index, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
-            let kind = rest
-                .strip_prefix(b"-")
-                .and_then(|error| error.split(u8::is_ascii_whitespace).next());
-            let error =
-                kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
+            let error = error_kind(unparsed);
             let name = match input {
                 Input::Command(command) => command.name,
                 _ => "",
@@ -936,20 +932,23 @@ impl Connection {
                 error,
                 is_rejected: false,
             });
-            if index + 1 < count && !rest.is_empty() {
-                _ = read::reply(&mut rest, &mut Vec::new(), 0);
+
+            let is_last = index + 1 == count;
+            if !is_last && !unparsed.is_empty() {
+                // Skip to the next reply.
+                _ = read::reply(&mut unparsed, &mut Vec::new(), 0);
             }
         }
 
         self.mode.route = Route::Undecided;
-        match self.replying {
-            Replying::On => self.stream.write(output),
-            Replying::SkipOne => self.replying = Replying::On,
-            Replying::Off => {}
+        match self.reply_mode {
+            ReplyMode::On => self.stream.write(output),
+            ReplyMode::SkipOne => self.reply_mode = ReplyMode::On,
+            ReplyMode::Off => {}
         }
     }
 
-    /// Answers the first command with an error, and counts it as rejected.
+    /// Answers the oldest command with an error, and counts it as rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
         if let Some(last) = self.answered.last_mut() {
@@ -957,7 +956,6 @@ impl Connection {
         }
     }
 
-    /// Moves the command and traffic counts into `tally`.
     pub(super) fn record_stats(&mut self, tally: &mut Tally) {
         for answered in self.answered.drain(..) {
             tally.add_command(answered);
@@ -965,7 +963,6 @@ impl Connection {
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    /// Publishes the Sentinel events for `changes`, if the client is subscribed.
     pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
         if self.listening.is_empty() {
             return;
@@ -979,10 +976,11 @@ impl Connection {
         }
     }
 
-    /// Completes the part in flight. Commands after the first `answered` will be resent.
+    /// Handles the cluster's replies to the first `answered` commands in flight. The rest stay
+    /// queued, and are sent again.
     pub(super) fn complete(&mut self, answered: usize, output: &[u8]) {
         self.phase = Phase::Idle;
-        // A part that didn't fit is retried in a request of its own.
+        // If no reply fit, a maximal estimate gives the retry a request of its own.
         self.output_len = if answered == 0 {
             BURST_MAX
         } else {
@@ -994,6 +992,7 @@ impl Connection {
         };
         match first.name {
             _ if answered == 0 || self.is_closing => return,
+            // The read couldn't run as a write, so retry it with one oversized reply.
             _ if self.mode.route == Route::Messages && output.starts_with(b"-ERR not executed") => {
                 self.mode.route = Route::Reply;
                 return;
@@ -1002,6 +1001,7 @@ impl Connection {
             "info" => {}
             "reset" if output.starts_with(b"+") => self.reset(),
             "exec" => {
+                // A `SELECT` inside a successful transaction stays in effect.
                 let transaction = std::mem::take(&mut self.transaction);
                 let was_executed = !read::is_null(output) && output.starts_with(b"*");
                 let selected = transaction
@@ -1025,8 +1025,8 @@ impl Connection {
         self.answer(answered, output);
     }
 
-    /// Handles the rejection of a read-only user's part of `count` commands. If it contained reads,
-    /// starts sending those separately and returns true, meaning that it should be resent.
+    /// Switches to sending reads and writes separately, after a read-only user's part of `count`
+    /// commands was rejected. Returns true if resending could now let its reads succeed.
     pub(super) fn separate_writes(&mut self, count: usize) -> bool {
         let is_read = |input: &Input| matches!(input, Input::Command(command) if !command.writes());
         let is_mixed = count > 1 && self.queue.iter().take(count).any(is_read);
@@ -1041,11 +1041,11 @@ impl Connection {
     }
 
     /// Records the log index of a `WATCH`, and which of its keys exist.
-    pub(super) fn watch(&mut self, index: u64, exist: Vec<bool>) {
+    pub(super) fn watch(&mut self, index: u64, key_exists: Vec<bool>) {
         let Some(Input::Command(command)) = self.queue.front() else {
             return;
         };
-        for (key, existed) in command.arguments().skip(1).zip(exist) {
+        for (key, existed) in command.arguments().skip(1).zip(key_exists) {
             self.transaction.watch(Watched {
                 db: self.mode.db,
                 key: key.into(),
@@ -1055,7 +1055,7 @@ impl Connection {
         }
     }
 
-    /// Retries the first read with its reply pushed as messages, because it's too large for a
+    /// Has the oldest command's retry deliver its reply in messages, because it's too large for a
     /// burst.
     pub(super) fn expect_long_reply(&mut self) {
         self.mode.route = Route::Messages;
@@ -1084,12 +1084,10 @@ impl Connection {
         true
     }
 
-    /// Closes the connection once its output is flushed.
     pub(super) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// Sends an error and closes the connection.
     pub(super) fn fail(&mut self, error: &str) {
         if !self.is_closing {
             self.is_closing = true;
@@ -1156,8 +1154,18 @@ impl Connection {
     }
 }
 
-/// Parses the arguments of `CLIENT UNBLOCK`.
-fn unblock(arguments: &[&[u8]]) -> Handled {
+/// Returns the first word of an error reply, such as `WRONGTYPE`, or `None` for any other reply.
+fn error_kind(reply: &[u8]) -> Option<String> {
+    const KIND_LEN_MAX: usize = 32;
+
+    let kind = reply
+        .strip_prefix(b"-")?
+        .split(u8::is_ascii_whitespace)
+        .next()?;
+    Some(String::from_utf8_lossy(&kind[..kind.len().min(KIND_LEN_MAX)]).into_owned())
+}
+
+fn unblock(arguments: &[&[u8]]) -> DispatchResult {
     let with_error = match arguments[1..] {
         [] => false,
         [reason] if is_keyword(reason, "timeout") => false,
@@ -1170,7 +1178,6 @@ fn unblock(arguments: &[&[u8]]) -> Handled {
     }))
 }
 
-/// Parses the argument of `SELECT`.
 fn database(number: &[u8]) -> Result<u8, &'static str> {
     let number = read::number(number).ok_or(NOT_AN_INTEGER)?;
     u8::try_from(number)
@@ -1259,7 +1266,7 @@ pub(super) mod tests {
                 .connection
                 .serve(&mut context(users, sentinel, probe, scripts), &mut []);
             self.connection.check();
-            if let Served::Send(_, part) = served {
+            if let ServeOutcome::Send(_, part) = served {
                 Some(part)
             } else {
                 None
@@ -1379,8 +1386,12 @@ pub(super) mod tests {
     fn commands_wait_for_a_client_that_reads_and_not_for_one_that_has_stopped() {
         let mut client = Client::open();
         client.connection.stream.write(&vec![0; 2 * OUTPUT_MAX]);
-        let waits_at =
-            |now, client: &mut Client| client.connection.await_reader(now, &mut [0]).is_some();
+        let waits_at = |now, client: &mut Client| {
+            client
+                .connection
+                .apply_backpressure(now, &mut [0])
+                .is_some()
+        };
         let [first, second] = [1, 2].map(|count| Instant::ZERO + count * STALL_TIMEOUT);
         assert!(waits_at(Instant::ZERO, &mut client));
 

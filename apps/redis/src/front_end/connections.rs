@@ -8,7 +8,7 @@ use hovercraft::Instant;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
-use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, Served};
+use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, ServeOutcome};
 use super::exports::ExportRequest;
 use super::info;
 use super::probe::Probe;
@@ -24,11 +24,10 @@ use crate::table::is_keyword;
 
 /// Same limit as in Redis.
 pub(super) const CONNECTIONS_MAX: usize = 10_000;
-/// Limits the buffers of all connections together. Past it we evict the largest connection,
-/// starting with unauthenticated ones.
+/// Limits the buffers of all connections together. Past it we evict the largest, unauthenticated
+/// ones first.
 const MEMORY_MAX: usize = 256 << 20;
 
-/// A part to be sent over a user's link.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     pub(super) user: usize,
@@ -38,9 +37,8 @@ pub(super) struct Outgoing {
 #[derive(Debug)]
 struct Entry {
     connection: Connection,
-    /// Whether the id is in `Connections::ready`.
     is_ready: bool,
-    /// This connection's share of `Connections::memory`.
+    /// This connection's share of `Connections::memory`, in bytes.
     memory: usize,
 }
 
@@ -52,17 +50,15 @@ pub(super) struct Connections {
     /// Connections with full output, to be served again at `stalled_until`.
     stalled: BTreeSet<u64>,
     stalled_until: Instant,
-    /// Whether our published listing is missing some connection's [`Usage`].
-    has_unlisted: bool,
+    /// Whether a connection's [`Usage`] is missing from our published listing.
+    is_listing_stale: bool,
     closed: VecDeque<Connection>,
     exports: Vec<ExportRequest>,
     count_max: usize,
-    /// Total over all connections, in bytes.
     memory: usize,
     address: SocketAddr,
     scratch: Vec<u8>,
     transfers: Option<Transfers>,
-    /// Number of connections accepted so far, and so the latest id.
     accepted: u64,
     tally: Tally,
     certificate: Option<Certificate>,
@@ -79,7 +75,7 @@ impl Connections {
             ready: VecDeque::new(),
             stalled: BTreeSet::new(),
             stalled_until: Instant::default(),
-            has_unlisted: false,
+            is_listing_stale: false,
             closed: VecDeque::new(),
             exports: Vec::new(),
             count_max,
@@ -97,10 +93,8 @@ impl Connections {
         self.by_id.values().map(|entry| &entry.connection)
     }
 
-    /// Adds a connection, logged in as `user` if any, and registers it with its id as the token.
-    ///
-    /// At the connection limit we evict an unauthenticated connection. If there is none, or
-    /// `refusal` is set, the new client gets an error.
+    /// Adds an accepted socket, or sends it an error if `refusal` is set or we're full. At the
+    /// connection limit, we first try to evict an unauthenticated connection.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -156,7 +150,7 @@ impl Connections {
     }
 
     /// Calls `update` with a connection and the read buffer, then enforces the memory limit.
-    /// `update` returns its result, and whether the connection has more work.
+    /// `update` also returns whether the connection has more work.
     fn update<T>(
         &mut self,
         id: u64,
@@ -185,7 +179,7 @@ impl Connections {
         Some(result)
     }
 
-    /// Picks the connection to evict for memory, and logs it if it's authenticated.
+    /// Picks the connection to evict when memory is short.
     fn eviction_victim(&self) -> Option<u64> {
         let entries = self.by_id.values();
         let entry =
@@ -194,17 +188,17 @@ impl Connections {
         let connection = &entry.connection;
         if connection.user().is_some() {
             tracing::warn!(
-                            client = %connection.peer(),
-                            unread_replies = connection.stream().output().len(),
-                            waiting_commands = connection.stream().input().len(),
-                            "the buffers of all connections exceed {MEMORY_MAX} bytes; closing the \
-                             largest"
+                client = %connection.peer(),
+                unread_replies = connection.stream().output().len(),
+                waiting_commands = connection.stream().input().len(),
+                "the buffers of all connections exceed {MEMORY_MAX} bytes; closing the \
+                 largest"
             );
         }
         Some(connection.id())
     }
 
-    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
+    pub(super) fn modify_all(&mut self, mut change: impl FnMut(&mut Connection)) {
         let ids: Vec<_> = self.by_id.keys().copied().collect();
         for id in ids {
             self.change(id, &mut change);
@@ -222,7 +216,6 @@ impl Connections {
         }
     }
 
-    /// Returns when to next call [`wake_stalled`](Self::wake_stalled).
     pub(super) fn due(&self) -> Instant {
         if self.stalled.is_empty() {
             Instant::FAR_FUTURE
@@ -231,22 +224,20 @@ impl Connections {
         }
     }
 
-    pub(super) fn has_unlisted(&self) -> bool {
-        self.has_unlisted
+    pub(super) fn is_listing_stale(&self) -> bool {
+        self.is_listing_stale
     }
 
-    /// Returns every connection's usage, for refreshing our listing.
     pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
-        self.has_unlisted = false;
+        self.is_listing_stale = false;
         self.iter().map(Connection::usage)
     }
 
-    /// Returns the statistics not yet reported to the service.
     pub(super) fn tally(&mut self) -> &mut Tally {
         &mut self.tally
     }
 
-    pub(super) fn ready(&self) -> usize {
+    pub(super) fn ready_count(&self) -> usize {
         self.ready.len()
     }
 
@@ -255,13 +246,13 @@ impl Connections {
         let Some(transfers) = &mut self.transfers else {
             return;
         };
-        let next = self
+        let ready = self
             .ready
             .iter()
             .filter_map(|id| self.by_id.get(id))
             .map(|entry| &entry.connection);
 
-        transfers.run(next.map(|connection| Candidate {
+        transfers.run(ready.map(|connection| Candidate {
             id: connection.id(),
             stream: connection.stream(),
             needs_commands: connection.needs_commands(),
@@ -279,31 +270,30 @@ impl Connections {
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<Outgoing> {
         let id = self.ready.pop_front()?;
         let (served, is_unlisted) = self.update(id, |entry, scratch| {
-            let before = entry.connection.usage();
+            let usage_before = entry.connection.usage();
             let served = entry.connection.serve(context, scratch);
-            let is_unlisted = entry.connection.usage() != before
-                && !context.sentinel.covers(entry.connection.usage());
+            let usage = entry.connection.usage();
+            let is_unlisted = usage != usage_before && !context.sentinel.covers(usage);
             entry.connection.flush();
             entry.is_ready = false;
-            let has_work = matches!(served, Served::Yielded);
+            let has_work = matches!(served, ServeOutcome::Yielded);
             ((served, is_unlisted), has_work)
         })?;
-        self.has_unlisted |= is_unlisted;
+        self.is_listing_stale |= is_unlisted;
 
         match served {
-            Served::Send(user, part) => return Some(Outgoing { user, part }),
-            Served::AboutClients(command) => self.execute(id, &command, context),
-            Served::Export(user) => self.exports.push(ExportRequest {
+            ServeOutcome::Send(user, part) => return Some(Outgoing { user, part }),
+            ServeOutcome::ClientCommand(command) => self.execute(id, &command, context),
+            ServeOutcome::Export(user) => self.exports.push(ExportRequest {
                 connection: id,
                 user,
             }),
-            Served::Stalled => _ = self.stalled.insert(id),
-            Served::Waiting | Served::Yielded => {}
+            ServeOutcome::Stalled => _ = self.stalled.insert(id),
+            ServeOutcome::Waiting | ServeOutcome::Yielded => {}
         }
         None
     }
 
-    /// Returns a `SYNC` that the caller must answer.
     pub(super) fn take_export(&mut self) -> Option<ExportRequest> {
         self.exports.pop()
     }
@@ -315,15 +305,15 @@ impl Connections {
         }
     }
 
-    /// Returns the connections of `user` that may be expecting a message. The pending commands of
-    /// those in `unaffected` can't cause one.
+    /// Returns the connections of `user` that may be expecting a message: subscribers, and those
+    /// with a pending command unless they're in `unaffected`.
     pub(super) fn awaiting_messages(&self, user: usize, unaffected: &BTreeSet<u64>) -> Vec<u64> {
-        let awaits = |connection: &Connection| {
+        let expects_message = |connection: &Connection| {
             (connection.is_waiting() && !unaffected.contains(&connection.id()))
                 || connection.is_subscribed()
         };
         self.iter()
-            .filter(|connection| connection.user() == Some(user) && awaits(connection))
+            .filter(|connection| connection.user() == Some(user) && expects_message(connection))
             .map(Connection::id)
             .collect()
     }
@@ -348,17 +338,17 @@ impl Connections {
 
     /// Answers `CLIENT INFO`, `LIST` or `KILL`.
     fn execute(&mut self, id: u64, command: &Command, context: &Context<'_>) {
-        let Some(me) = self.by_id.get(&id).map(|entry| &entry.connection) else {
+        let Some(caller) = self.by_id.get(&id).map(|entry| &entry.connection) else {
             return;
         };
 
         let arguments: Vec<_> = command.arguments().skip(2).collect();
-        let text = |text: String| (write::verbatim(&text, me.is_resp3()), Vec::new());
+        let text = |text: String| (write::verbatim(&text, caller.is_resp3()), Vec::new());
         let result = match (command.name, &arguments[..]) {
-            ("client|info", _) => Ok(text(me.describe(self.address, context))),
-            ("client|list", _) => self.list(me, &arguments, context).map(text),
+            ("client|info", _) => Ok(text(caller.describe(self.address, context))),
+            ("client|list", _) => self.list(caller, &arguments, context).map(text),
             (_, [address]) => self
-                .victims(me, &[b"addr", address, b"skipme", b"no"], context)
+                .victims(caller, &[b"addr", address, b"skipme", b"no"], context)
                 .and_then(|victims| {
                     if victims.is_empty() {
                         Err("ERR No such client".into())
@@ -367,7 +357,7 @@ impl Connections {
                     }
                 }),
             _ => self
-                .victims(me, &arguments, context)
+                .victims(caller, &arguments, context)
                 .map(|victims| (write::integer(victims.len()), victims)),
         };
         let (reply, victims) = result.unwrap_or_else(|error| (write::error(error), Vec::new()));
@@ -377,43 +367,42 @@ impl Connections {
                 self.close(victim);
             }
         }
-        self.change(id, |me| {
-            me.answer(1, &reply);
+        self.change(id, |caller| {
+            caller.answer(1, &reply);
             if victims.contains(&id) {
-                me.close();
+                caller.close();
             }
         });
     }
 
-    /// Returns the connections of `me`'s user, in id order.
-    fn visible(&self, me: &Connection) -> Vec<&Connection> {
+    fn visible(&self, caller: &Connection) -> Vec<&Connection> {
         self.iter()
-            .filter(|other| other.user() == me.user())
+            .filter(|other| other.user() == caller.user())
             .collect()
     }
 
     fn list(
         &self,
-        me: &Connection,
+        caller: &Connection,
         arguments: &[&[u8]],
         context: &Context<'_>,
     ) -> Result<String, String> {
-        let mut found = self.visible(me);
+        let mut matching = self.visible(caller);
         match arguments {
             [] => {}
-            [option, name] if is_keyword(option, "type") => retain_type(&mut found, name)?,
+            [option, name] if is_keyword(option, "type") => retain_type(&mut matching, name)?,
             [option, ids @ ..] if is_keyword(option, "id") && !ids.is_empty() => {
                 let ids: Vec<_> = ids
                     .iter()
                     .map(|id| read::number(id))
                     .collect::<Option<_>>()
                     .ok_or("ERR Invalid client ID")?;
-                found.retain(|connection| ids.contains(&(connection.id() as i64)));
+                matching.retain(|connection| ids.contains(&(connection.id() as i64)));
             }
             _ => return Err(SYNTAX.into()),
         }
 
-        Ok(found
+        Ok(matching
             .into_iter()
             .map(|connection| connection.describe(self.address, context))
             .collect())
@@ -422,12 +411,12 @@ impl Connections {
     /// Returns the connections that match the filters of `CLIENT KILL`.
     fn victims(
         &self,
-        me: &Connection,
+        caller: &Connection,
         arguments: &[&[u8]],
         context: &Context<'_>,
     ) -> Result<Vec<u64>, String> {
-        let mut found = self.visible(me);
-        let mut skips_me = true;
+        let mut matching = self.visible(caller);
+        let mut skips_caller = true;
 
         for filter in arguments.chunks(2) {
             let &[option, value] = filter else {
@@ -438,14 +427,14 @@ impl Connections {
                     let id = read::number(value)
                         .filter(|id| *id > 0)
                         .ok_or("ERR client-id should be greater than 0")?;
-                    found.retain(|connection| connection.id() == id as u64);
+                    matching.retain(|connection| connection.id() == id as u64);
                 }
-                b"type" => retain_type(&mut found, value)?,
+                b"type" => retain_type(&mut matching, value)?,
                 b"addr" => {
-                    found.retain(|connection| connection.peer().to_string().as_bytes() == value)
+                    matching.retain(|connection| connection.peer().to_string().as_bytes() == value)
                 }
-                b"laddr" => found.retain(|_| self.address.to_string().as_bytes() == value),
-                b"user" if context.users.name(me.user()).as_bytes() == value => {}
+                b"laddr" => matching.retain(|_| self.address.to_string().as_bytes() == value),
+                b"user" if context.users.name(caller.user()).as_bytes() == value => {}
                 b"user" => {
                     return Err(format!(
                         "ERR No such user '{}'",
@@ -453,30 +442,30 @@ impl Connections {
                     ));
                 }
                 b"skipme" if is_keyword(value, "yes") || is_keyword(value, "no") => {
-                    skips_me = is_keyword(value, "yes")
+                    skips_caller = is_keyword(value, "yes")
                 }
                 _ => return Err(SYNTAX.into()),
             }
         }
 
-        Ok(found
+        Ok(matching
             .into_iter()
             .map(Connection::id)
-            .filter(|id| !skips_me || *id != me.id())
+            .filter(|id| !skips_caller || *id != caller.id())
             .collect())
     }
 
-    /// Patches the front end's values into a reply to `INFO` or `CONFIG GET`, including inside a
+    /// Patches the front end's own values into a reply to `INFO` or `CONFIG GET`, even inside a
     /// transaction. Returns `None` if there's nothing to patch.
     pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
         let client = &self.by_id.get(&id)?.connection;
         let first = client.first_command()?;
         if first.name != "exec" {
-            return self.amend_one(client, first, reply, probe);
+            return self.patch_single_reply(client, first, reply, probe);
         }
 
         let commands = client.queued_commands();
-        if !commands.iter().any(Command::is_amended) {
+        if !commands.iter().any(Command::needs_patching) {
             return None;
         }
         let (count, mut rest) = read::header(reply)?;
@@ -484,42 +473,51 @@ impl Connections {
             return None;
         }
 
+        // Copy the array header, then patch the elements one by one.
         let mut amended = reply[..reply.len() - rest.len()].to_vec();
         for command in commands {
-            let mut own = Vec::new();
-            read::reply(&mut rest, &mut own, usize::MAX).ok()?;
-            amended.extend(self.amend_one(client, command, &own, probe).unwrap_or(own));
+            let mut element = Vec::new();
+            read::reply(&mut rest, &mut element, usize::MAX).ok()?;
+            amended.extend(
+                self.patch_single_reply(client, command, &element, probe)
+                    .unwrap_or(element),
+            );
         }
         Some(amended)
     }
 
-    fn amend_one(
+    fn patch_single_reply(
         &self,
         client: &Connection,
         command: &Command,
         reply: &[u8],
         probe: &Probe,
     ) -> Option<Vec<u8>> {
-        if !command.is_amended() {
+        if !command.needs_patching() {
             return None;
         }
 
         let memory_max = probe.memory_max().unwrap_or(0);
         if command.name != "info" {
-            let pair = |bytes: u64| {
+            // The server itself has no limit, so `CONFIG GET` reports 0.
+            let maxmemory_entry = |bytes: u64| {
                 format!(
                     "$9\r\nmaxmemory\r\n${}\r\n{bytes}\r\n",
                     bytes.to_string().len()
                 )
             };
             let reply = str::from_utf8(reply).ok()?;
-            return Some(reply.replace(&pair(0), &pair(memory_max)).into());
+            return Some(
+                reply
+                    .replace(&maxmemory_entry(0), &maxmemory_entry(memory_max))
+                    .into(),
+            );
         }
 
         let text = str::from_utf8(read::string(reply)?.0)
             .ok()?
             .trim_start_matches("txt:");
-        let own = |name: &str| {
+        let local_value = |name: &str| {
             Some(match name {
                 "connected_clients" => self.by_id.len() as u64,
                 "blocked_clients" => self.iter().filter(|other| other.is_blocked()).count() as u64,
@@ -532,7 +530,7 @@ impl Connections {
                 _ => return None,
             })
         };
-        let amended = info::amend(text, probe.totals(), own);
+        let amended = info::amend(text, probe.totals(), local_value);
         Some(write::verbatim(&amended, client.is_resp3()))
     }
 
@@ -611,7 +609,7 @@ mod tests {
         let scripts = &mut Scripts::default();
         let sentinel = &sentinel();
         let mut context = context(users, sentinel, probe, scripts);
-        while connections.ready() > 0 {
+        while connections.ready_count() > 0 {
             connections.transfer();
             connections.serve_next(&mut context);
             connections.check();

@@ -1,7 +1,7 @@
 //! Serves RDB files to `redis-cli --rdb`.
 //!
 //! A thread runs each [`Export`] with the user's key, and writes the reply to `SYNC` into a pipe
-//! that the event loop drains into the connection. This way a slow client only blocks that thread,
+//! that the event loop drains into the connection. A slow client therefore only blocks that thread,
 //! and the file is never held in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -22,9 +22,7 @@ use crate::resp::write;
 const EXPORTS_MAX: usize = 2;
 /// Unsent bytes at which a transfer pauses.
 const OUTPUT_MAX: usize = 256 << 10;
-/// Bytes per pipe read.
 const STEP_LEN: usize = 64 << 10;
-/// Pipe reads before we yield to other connections.
 const STEPS_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +46,6 @@ struct Running {
 pub(super) struct Exports(Vec<Running>);
 
 impl Exports {
-    /// Starts an export thread, whose output wakes the event loop with `token`.
     pub(super) fn start(
         &mut self,
         request: ExportRequest,
@@ -85,7 +82,6 @@ impl Exports {
         Ok(())
     }
 
-    /// Forwards available data to each client, and closes those whose download is over.
     pub(super) fn forward(
         &mut self,
         connections: &mut Connections,
@@ -96,14 +92,14 @@ impl Exports {
             let Some(pipe) = &mut export.pipe else {
                 continue;
             };
-            let step = |connection: &mut Connection| {
-                let continues = forward(pipe, connection, registry, token).unwrap_or(false);
-                if !continues {
+            let forward_or_close = |connection: &mut Connection| {
+                let has_more = forward_pipe(pipe, connection, registry, token).unwrap_or(false);
+                if !has_more {
                     connection.close();
                 }
-                continues
+                has_more
             };
-            if connections.change(export.connection, step) != Some(true) {
+            if connections.change(export.connection, forward_or_close) != Some(true) {
                 export.pipe = None;
             }
         }
@@ -113,8 +109,9 @@ impl Exports {
     }
 }
 
-/// Returns whether more data follows, in which case a poll event says when to call again.
-fn forward(
+/// Copies what's available from `pipe`. Returns whether more will follow, in which case a poll
+/// event says when to call again.
+fn forward_pipe(
     pipe: &mut Receiver,
     connection: &mut Connection,
     registry: &Registry,
@@ -134,12 +131,12 @@ fn forward(
         }
     }
 
-    // Without this, we'd get no event for the data left in the pipe.
+    // Events are edge-triggered, so request another one for the data left in the pipe.
     registry.reregister(pipe, token, Interest::READABLE)?;
     Ok(true)
 }
 
-/// Exports the data by way of `directory`, and writes the reply to `SYNC` to `pipe`.
+/// Exports the data through `directory`, and writes it to `pipe` as the reply to `SYNC`.
 fn answer(options: &ClientOptions, directory: &Path, mut pipe: io::PipeWriter) {
     let export = Export::take(options, directory, &mut |_, _| {});
     // Unlink the open file now, so that it isn't left behind if we're killed.

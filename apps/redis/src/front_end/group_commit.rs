@@ -1,13 +1,12 @@
 //! Decides when a link sends its waiting parts.
 //!
-//! A log entry wakes three threads on every node, which costs as much as dozens of commands. Parts
-//! therefore wait for the requests in flight, and then briefly for the clients that were just
-//! answered. With up to [`FEW_PARTS`] connections they never wait, and many connections form two
-//! alternating groups.
+//! A log entry wakes three threads on every node, which costs as much as dozens of commands. To
+//! share that cost, parts wait for the requests in flight, and then briefly for the next commands
+//! of the clients that were just answered. With up to [`FEW_PARTS`] connections they never wait.
 //!
-//! Writers also split into two groups if the cluster replies faster than they can all send their
-//! next commands, so that clients and cluster work in parallel. With a distant cluster or slow disk
-//! that would halve throughput. Reads stay together so they can be spread over the nodes.
+//! If the cluster replies faster than all writers can send their next commands, they split into two
+//! alternating groups, so that clients and cluster work in parallel. With a distant cluster or slow
+//! disk that would halve throughput. Reads stay together so they can be spread over the nodes.
 
 use std::time::Duration;
 
@@ -15,34 +14,28 @@ use hovercraft::Instant;
 
 /// How long parts may wait for a request in flight, per active connection.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
-/// Caps every wait.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// Expected time from a reply to the next command. We wait this long per answered connection,
 /// because one client thread may serve many.
 const TURNAROUND: Duration = Duration::from_micros(20);
 /// We stop waiting for slow clients after this long without a command.
-const GAP: Duration = Duration::from_micros(100);
-/// Sleep time per part that we still expect.
+const ARRIVAL_GAP_MAX: Duration = Duration::from_micros(100);
 const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
 /// With this few active connections, parallel requests are faster than batching.
 const FEW_PARTS: usize = 4;
-/// Commands that justify their own log entry, unless more than that are in flight or expected.
+/// A load that justifies its own log entry.
 const ENOUGH_COMMANDS: usize = 64;
-/// Bytes that justify their own log entry.
 const ENOUGH_BYTES: usize = 64 << 10;
 /// Share of the active connections in each of two groups. Below half, so that a group doesn't wait
 /// for its slowest clients.
 const GROUP_PERCENT: usize = 45;
-/// Parts to sample before choosing between one group and two.
 const SAMPLE_PARTS: usize = 256;
 
-/// The size of a set of parts.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Load {
     pub(super) parts: usize,
-    /// Number of read-only parts.
     pub(super) reads: usize,
     pub(super) commands: usize,
     pub(super) bytes: usize,
@@ -66,30 +59,24 @@ impl std::ops::SubAssign for Load {
     }
 }
 
-/// A decision to delay the waiting parts, so that more can share a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// How long to sleep without waking for clients, or `None` if we're waiting for the cluster. As
-    /// with interrupt coalescing, a wake-up per command would cost more than the command.
+    /// How long to sleep without waking for clients, because a wake-up per command would cost more
+    /// than the command. `None` while we're waiting for the cluster.
     pub(super) pause: Option<Duration>,
 }
 
-/// Timings that decide between one group and two.
 #[derive(Debug, Default)]
 struct Sample {
     parts: usize,
-    /// Total time that clients took to send these parts.
     turnaround: Duration,
-    /// The cluster's fastest reply.
     round_trip: Option<Duration>,
 }
 
-/// When the expected parts are due.
 #[derive(Debug)]
 struct Deadline {
     at: Instant,
-    /// How far `at` can be extended while parts keep arriving.
     limit: Instant,
 }
 
@@ -102,9 +89,7 @@ pub(super) struct GroupCommit {
     expected: usize,
     /// `None` until the replies to the `expected` connections have been written.
     deadline: Option<Deadline>,
-    /// Whether a part was queued in this loop iteration.
     has_queued: bool,
-    /// When the last part or reply arrived.
     last_input: Instant,
     sample: Sample,
     has_two_groups: bool,
@@ -152,7 +137,8 @@ impl GroupCommit {
         self.deadline = None;
     }
 
-    /// Returns `None` if the waiting parts should be sent now. Call at the end of every iteration.
+    /// Decides whether to hold the waiting parts back, so that more can share their request.
+    /// Returns `None` to send them now. Call this at the end of every loop iteration.
     pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
         let Self {
             waiting,
@@ -160,51 +146,60 @@ impl GroupCommit {
             expected,
             ..
         } = *self;
-        let span = |each: Duration, parts: usize| (each * parts as u32).min(INTERVAL_MAX);
-
-        let deadline = self.deadline.get_or_insert_with(|| Deadline {
-            at: now + span(TURNAROUND, expected),
-            limit: now + span(2 * TURNAROUND, expected),
-        });
-        if self.has_queued {
-            deadline.at = (now + GAP).clamp(deadline.at, deadline.limit);
-        }
-        let expected_until = deadline.at;
+        let expected_until = self.update_deadline(now);
 
         let active = waiting.parts + in_flight.parts + expected;
         if std::mem::take(&mut self.has_queued) {
             self.measure(now, active);
         }
-        let percent = if self.has_two_groups && waiting.reads == 0 {
+
+        let group_percent = if self.has_two_groups && waiting.reads == 0 {
             GROUP_PERCENT
         } else {
             100
         };
-        let missing = (active * percent / 100).saturating_sub(waiting.parts);
+        let missing = (active * group_percent / 100).saturating_sub(waiting.parts);
         if waiting.parts == 0 || (missing == 0 && in_flight.parts == 0) {
             return None;
         }
 
-        let is_enough = waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS)
+        let is_worth_an_entry = waiting.commands
+            >= (in_flight.commands + expected).max(ENOUGH_COMMANDS)
             || waiting.bytes >= ENOUGH_BYTES;
-        let hold = match in_flight.parts {
-            0 => Hold {
+        let hold = if in_flight.parts == 0 {
+            // Wait for the clients.
+            Hold {
                 until: expected_until,
-                pause: Some(span(PAUSE_PER_PART, missing).clamp(PAUSE_MIN, PAUSE_MAX)),
-            },
-            _ => Hold {
-                until: self.last_sent? + span(INTERVAL_PER_PART, active),
+                pause: Some(wait_for(missing, PAUSE_PER_PART).clamp(PAUSE_MIN, PAUSE_MAX)),
+            }
+        } else {
+            // Wait for the cluster.
+            Hold {
+                until: self.last_sent? + wait_for(active, INTERVAL_PER_PART),
                 pause: None,
-            },
+            }
         };
-        if active <= FEW_PARTS || is_enough || now >= hold.until {
+        if active <= FEW_PARTS || is_worth_an_entry || now >= hold.until {
             self.expected = 0;
             return None;
         }
         Some(hold)
     }
 
-    /// Samples client turnaround, and picks one group or two once the sample is complete.
+    /// Returns when to stop waiting for the expected parts, extending that while they keep
+    /// arriving.
+    fn update_deadline(&mut self, now: Instant) -> Instant {
+        let deadline = self.deadline.get_or_insert_with(|| Deadline {
+            at: now + wait_for(self.expected, TURNAROUND),
+            limit: now + wait_for(self.expected, 2 * TURNAROUND),
+        });
+        if self.has_queued {
+            deadline.at = (now + ARRIVAL_GAP_MAX).clamp(deadline.at, deadline.limit);
+        }
+        deadline.at
+    }
+
+    /// Samples how fast clients send, and picks one group or two once the sample is complete.
     fn measure(&mut self, now: Instant, active: usize) {
         self.sample.turnaround += now.since(self.last_input).min(INTERVAL_MAX);
         self.last_input = now;
@@ -214,12 +209,16 @@ impl GroupCommit {
 
         let sample = std::mem::take(&mut self.sample);
         let total_turnaround = sample.turnaround / sample.parts as u32 * active as u32;
-        // The margin pays for twice as many entries.
+        // Two groups need twice as many log entries, so they have to win by a margin.
         self.has_two_groups = active > FEW_PARTS
             && sample
                 .round_trip
                 .is_some_and(|round_trip| round_trip * 3 / 2 < total_turnaround);
     }
+}
+
+fn wait_for(parts: usize, per_part: Duration) -> Duration {
+    (per_part * parts as u32).min(INTERVAL_MAX)
 }
 
 #[cfg(test)]
@@ -283,7 +282,10 @@ mod tests {
             group
         });
         assert!(silent.hold(end).is_none());
-        assert_eq!(arrive(&mut group, 1, end).unwrap().until, end + GAP);
+        assert_eq!(
+            arrive(&mut group, 1, end).unwrap().until,
+            end + ARRIVAL_GAP_MAX
+        );
         assert!(arrive(&mut group, 1, START + 98 * TURNAROUND).is_none());
     }
 

@@ -17,7 +17,6 @@ const READINGS: [&str; 7] = [
     "used_cpu_user_children",
 ];
 
-/// Other counters for which we report service-wide totals.
 const TOTALS: [&str; 14] = [
     "evicted_clients",
     "evicted_keys",
@@ -57,10 +56,13 @@ pub(super) fn commands(totals: &Counts) -> u64 {
         .fold(0, |sum, (_, calls)| sum.saturating_add(calls))
 }
 
-/// Replaces fields of `text` with the front end's `own` values or the service's `totals`.
-///
-/// Any other statistics are dropped, because they could decrease when a different server answers.
-pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
+/// Replaces the fields in an `INFO` reply with the front end's values or the service's `totals`.
+/// Other statistics are dropped, because they could decrease when a different server answers.
+pub(super) fn amend(
+    text: &str,
+    totals: &Counts,
+    local_value: impl Fn(&str) -> Option<u64>,
+) -> String {
     let mut amended = String::new();
     let mut section = "";
     for line in text.lines() {
@@ -69,7 +71,7 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
         _ = if let Some(title) = line.strip_prefix("# ") {
             section = title;
             write!(amended, "{line}\r\n{}", rows(section, totals))
-        } else if let Some(value) = own(name) {
+        } else if let Some(value) = local_value(name) {
             write!(amended, "{name}:{value}\r\n")
         } else if READINGS.contains(&name) && is_time(name) {
             write!(
@@ -99,7 +101,7 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
     amended
 }
 
-/// Formats the `Commandstats` or `Errorstats` section. Empty for any other.
+/// Empty unless `section` is `Commandstats` or `Errorstats`.
 fn rows(section: &str, totals: &Counts) -> String {
     let command = |name| {
         let [calls, rejected, failed] =

@@ -29,15 +29,13 @@ use crate::resp::write;
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
 /// How long commands wait while no leader is reachable or our key is rejected.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Stands in for a connection id in [`Job::Collect`].
+/// Passed to [`Link::leave`] in place of a connection id, to queue a [`Job::Collect`].
 pub(super) const COLLECT: u64 = u64::MAX;
 /// When a request's outcome becomes unknown. A server can legitimately be silent this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Soft limit on the commands in flight, which the last part may exceed.
+/// Soft limits on what's in flight, which the last part may exceed.
 const COMMANDS_MAX: usize = 16_384;
-/// Soft limit on the bytes in flight.
 const BYTES_MAX: usize = 1 << 20;
-/// Size limit for a request shared by several connections.
 const SHARED_LEN_MAX: usize = 32 << 10;
 /// Reads are split into requests of at least this many parts, to spread them over the nodes.
 const READ_PARTS_MIN: usize = 16;
@@ -45,7 +43,6 @@ const READ_PARTS_MIN: usize = 16;
 pub(super) const UNKNOWN: &str = "ERR the outcome is unknown: a reply of the cluster is missing; \
                                   read the state before you repeat a write";
 
-/// What we remember about a part in order to answer it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PartInfo {
     pub(super) connection: u64,
@@ -54,51 +51,54 @@ pub(super) struct PartInfo {
 
 pub(super) type Parts = Vec<PartInfo>;
 
-/// Something that a [`Link`] needs the front end to pass on to connections.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum LinkEvent {
-    /// Encoded notices, from a reply or from one log entry's messages.
     Notices(Bytes),
-    /// The commands weren't executed. Answer each of them with `reply`.
-    Refused { parts: Parts, reply: Vec<u8> },
+    /// The commands weren't executed. Answer each with `reply`.
+    Refused {
+        parts: Parts,
+        reply: Vec<u8>,
+    },
     /// Like `Refused`, because a read-only user tried to write.
-    ReadOnly { parts: Parts, reply: Vec<u8> },
-    /// The commands weren't executed, and must be resent.
+    ReadOnly {
+        parts: Parts,
+        reply: Vec<u8>,
+    },
     Retry(Parts),
-    /// The service may have missed the leaves of these connections, which can include [`COLLECT`].
+    /// The service may have missed the [`Link::leave`] calls for these connections.
     LeavesLost(Vec<u64>),
     /// The commands may or may not have been executed. Close their connections with `error`.
-    Unknown { parts: Parts, error: String },
+    Unknown {
+        parts: Parts,
+        error: String,
+    },
     /// Close every connection that's expecting a message with `error`.
-    MessagesLost { error: String },
+    MessagesLost {
+        error: String,
+    },
 }
 
-/// A request in flight.
 #[derive(Debug, Default)]
-struct Sent {
+struct SentRequest {
     is_write: bool,
     parts: Parts,
     /// Connections that this request reports as closed or reset.
     leaves: Vec<u64>,
     load: Load,
-    /// Estimated size of the replies, in bytes.
     output_len: usize,
     upload: Option<Upload>,
 }
 
-/// A large write being sent in pieces.
 #[derive(Debug)]
 struct Upload {
     request: Bytes,
-    /// Where the next piece starts.
     offset: usize,
 }
 
-/// A request being assembled.
 #[derive(Default)]
 struct Draft {
     parts: Vec<Part>,
-    sent: Sent,
+    sent: SentRequest,
 }
 
 impl Draft {
@@ -119,20 +119,18 @@ impl Draft {
 
 #[derive(Debug)]
 pub(super) struct Link {
-    /// Only used for logging.
     user: String,
     origin: Origin,
     client: PipelinedClient,
     options: ClientOptions,
     /// Unsent parts, at most one per connection.
     waiting: VecDeque<Part>,
-    in_flight: BTreeMap<Ticket, Sent>,
+    in_flight: BTreeMap<Ticket, SentRequest>,
     /// Since when commands have been pending without any request completing.
     stalled_since: Option<Instant>,
     group: GroupCommit,
-    /// Set if the last [`flush`](Self::flush) held parts back.
     hold: Option<Hold>,
-    /// Reassembles one log entry's messages. Stays `None` if the first is lost, to discard the
+    /// Reassembles one log entry's messages. If the first is lost, this stays `None` to discard the
     /// rest.
     pieces: Option<Vec<u8>>,
 }
@@ -176,12 +174,11 @@ impl Link {
         registry.register(&mut SourceFd(&socket), token, Interest::READABLE)
     }
 
-    /// Ends the session, waiting up to a second for confirmation.
+    /// Ends the session, waiting briefly for confirmation.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.client.close(Duration::from_secs(1))
     }
 
-    /// Returns the client options, including this user's key.
     pub(super) fn options(&self) -> &ClientOptions {
         &self.options
     }
@@ -199,13 +196,12 @@ impl Link {
         self.client.poll_after()
     }
 
-    /// Returns when to [`flush`](Self::flush) again, if parts are being held back.
     pub(super) fn held_until(&self) -> Option<Instant> {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for up to `timeout` to let a group commit fill, waking early only for a packet from
-    /// the cluster. Returns whether it slept.
+    /// Sleeps for up to `timeout` while more commands arrive for the next request, waking early
+    /// only for a packet from the cluster. Returns whether it slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else {
             return false;
@@ -234,13 +230,12 @@ impl Link {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Gives up on pending commands once we've been cut off for [`TIMEOUT`]. Returns the refusal
-    /// for the unsent ones; [`receive`](Self::receive) reports on those in flight.
-    ///
-    /// If we aren't cut off, the server is merely paused, and commands wait for [`CALL_TIMEOUT`].
-    pub(super) fn give_up_if_cut_off(&mut self, now: Instant) -> Option<LinkEvent> {
-        let is_needed = |part: &Part| !part.job.is_housekeeping();
-        if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
+    /// Abandons pending commands once we've been cut off for [`TIMEOUT`]. Returns the refusal for
+    /// the unsent ones; [`receive`](Self::receive) reports on those in flight. If we aren't cut
+    /// off, the server is merely busy, and commands wait for [`CALL_TIMEOUT`].
+    pub(super) fn abandon_if_cut_off(&mut self, now: Instant) -> Option<LinkEvent> {
+        let has_client = |part: &Part| !part.job.is_housekeeping();
+        if self.in_flight.is_empty() && !self.waiting.iter().any(has_client) {
             self.stalled_since = None;
             return None;
         }
@@ -257,8 +252,9 @@ impl Link {
                 self.client.cancel(*ticket);
             }
         }
+
         let mut parts = Parts::new();
-        for part in self.waiting.iter().filter(|part| is_needed(part)) {
+        for part in self.waiting.iter().filter(|part| has_client(part)) {
             let load = load(part);
             self.group.withdrawn(load);
             parts.push(PartInfo {
@@ -266,7 +262,8 @@ impl Link {
                 commands: load.commands,
             });
         }
-        self.waiting.retain(|part| !is_needed(part));
+        self.waiting.retain(|part| !has_client(part));
+
         Some(LinkEvent::Refused {
             parts,
             reply: write::error(format!("ERR not executed: {}", self.client.last_error())),
@@ -278,9 +275,8 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Queues a [`Job::Leave`] for a closed connection, ahead of all waiting parts.
-    ///
-    /// For [`COLLECT`], queues a [`Job::Collect`] at the back instead.
+    /// Queues a [`Job::Leave`] for a closed connection ahead of all waiting parts or, for
+    /// [`COLLECT`], a [`Job::Collect`] behind them.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT {
             Job::Collect
@@ -307,7 +303,7 @@ impl Link {
             .any(|connection| *connection != COLLECT)
     }
 
-    /// Drops a connection's unsent part. Returns whether there was one.
+    /// Returns whether the connection had an unsent part.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
         let index = self
             .waiting
@@ -320,9 +316,9 @@ impl Link {
         true
     }
 
-    /// Returns the connections whose pending commands are reads or unsent, and so can't have caused
-    /// a message.
-    pub(super) fn without_messages(&self) -> BTreeSet<u64> {
+    /// Returns the connections that can't be expecting a message, because their pending commands
+    /// are reads or unsent.
+    pub(super) fn connections_without_writes(&self) -> BTreeSet<u64> {
         let reads = self
             .in_flight
             .values()
@@ -334,9 +330,8 @@ impl Link {
             .collect()
     }
 
-    /// Sends waiting parts, oldest first, until the client applies backpressure.
-    ///
-    /// The rest wait here rather than in the client, so they can still be batched or withdrawn.
+    /// Packs waiting parts into requests, oldest first, until the client applies backpressure. The
+    /// rest wait here rather than in the client, so they can still be batched or withdrawn.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
         let must_wait =
@@ -348,6 +343,7 @@ impl Link {
         let read_parts_max = self.read_parts_max();
         let shared_len_max =
             SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
+        // Writes and reads go into separate requests.
         let mut drafts: [Draft; 2] = Default::default();
         while self.has_capacity(&drafts)
             && let Some(part) = self.waiting.pop_front()
@@ -385,7 +381,7 @@ impl Link {
         self.client.flush()
     }
 
-    /// Returns the parts per read request that give every node an equal share.
+    /// Returns how many parts to put in each read request, so that every node gets an equal share.
     fn read_parts_max(&self) -> usize {
         let nodes = self.nodes().max(1);
         let reads = self
@@ -394,23 +390,23 @@ impl Link {
             .take(nodes * PARTS_MAX)
             .filter(|part| !part.writes())
             .count();
-        let shares = (reads / READ_PARTS_MIN).clamp(1, nodes);
-        reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX)
+        let requests = (reads / READ_PARTS_MIN).clamp(1, nodes);
+        reads.div_ceil(requests).clamp(READ_PARTS_MIN, PARTS_MAX)
     }
 
     fn has_capacity(&self, drafts: &[Draft; 2]) -> bool {
-        let open = drafts
+        let unsent_requests = drafts
             .iter()
             .filter(|draft| !draft.parts.is_empty())
             .count();
         !self.client.is_held_back()
             && self.group.in_flight().commands < COMMANDS_MAX
             && self.group.in_flight().bytes < BYTES_MAX
-            && self.in_flight.len() + open < self.options.outstanding_max
+            && self.in_flight.len() + unsent_requests < self.options.outstanding_max
     }
 
-    /// Whether the session may have expired during a pause. Until a keep-alive confirms it, a
-    /// request would open a new one and so cancel all waits and subscriptions.
+    /// Whether the session may have expired while the servers were busy. Until a keep-alive
+    /// confirms it, a request would open a new session, and so cancel all waits and subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
         self.client
@@ -439,7 +435,12 @@ impl Link {
     }
 
     /// Sends a request or, for a large write, its piece at `offset`.
-    fn transmit(&mut self, mut request: Bytes, offset: usize, mut sent: Sent) -> io::Result<()> {
+    fn transmit(
+        &mut self,
+        mut request: Bytes,
+        offset: usize,
+        mut sent: SentRequest,
+    ) -> io::Result<()> {
         if sent.is_write && request.len() > PIECE_LEN {
             let end = offset + PIECE_LEN;
             let piece = Piece {
@@ -481,66 +482,73 @@ impl Link {
             }
             events.push(self.outcome(sent, completion.result));
         }
-        while let Some(event) = self.client.poll_event() {
-            let error = match (event, self.client.last_error()) {
-                (Event::Message { body, .. }, _) => {
-                    if let Some(notices) = self.assemble(&body) {
-                        events.push(LinkEvent::Notices(notices.into()));
-                    }
-                    continue;
-                }
-                // Paused servers publish nothing, and the session survives the pause.
-                (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => {
-                    continue;
-                }
-                (Event::ContactLost { .. }, last_error)
-                | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
-                    tracing::warn!(
-                        user = self.user,
-                        "this front end has lost the cluster: {last_error}"
-                    );
-                    format!("{UNKNOWN} ({last_error})")
-                }
-                _ => UNKNOWN.to_owned(),
-            };
 
-            tracing::warn!(
-                "messages from the cluster were lost; closing the connections that expect any"
-            );
-            self.pieces = None;
-            events.push(LinkEvent::MessagesLost { error });
+        while let Some(event) = self.client.poll_event() {
+            events.extend(self.on_session_event(event));
         }
         Ok(events)
     }
 
+    /// Handles a message from the service, or an event that may mean that messages were lost.
+    fn on_session_event(&mut self, event: Event) -> Option<LinkEvent> {
+        let error = match (event, self.client.last_error()) {
+            (Event::Message { body, .. }, _) => {
+                let notices = self.assemble(&body)?;
+                return Some(LinkEvent::Notices(notices.into()));
+            }
+            // Busy servers publish nothing, and the session survives their silence.
+            (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => {
+                return None;
+            }
+            (Event::ContactLost { .. }, last_error)
+            | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
+                tracing::warn!(
+                    user = self.user,
+                    "this front end has lost the cluster: {last_error}"
+                );
+                format!("{UNKNOWN} ({last_error})")
+            }
+            _ => UNKNOWN.to_owned(),
+        };
+
+        tracing::warn!(
+            "messages from the cluster were lost; closing the connections that expect any"
+        );
+        self.pieces = None;
+        Some(LinkEvent::MessagesLost { error })
+    }
+
     /// Maps a request's result to what its connections should see.
-    fn outcome(&self, sent: Sent, result: Result<Bytes, CallError>) -> LinkEvent {
-        let Sent {
+    fn outcome(&self, sent: SentRequest, result: Result<Bytes, CallError>) -> LinkEvent {
+        let SentRequest {
             is_write, parts, ..
         } = sent;
-        let reply = |text: &str| write::error(format!("ERR {text}"));
+        let error_reply = |text: &str| write::error(format!("ERR {text}"));
         let error = match result {
             Ok(notices) if notices.starts_with(MAGIC) => {
                 return LinkEvent::Notices(notices.slice(MAGIC.len()..));
             }
             Ok(_) => {
-                let reply =
-                    reply("the cluster runs another service; start its nodes with `--app redis`");
+                let reply = error_reply(
+                    "the cluster runs another service; start its nodes with `--app redis`",
+                );
                 return LinkEvent::Refused { parts, reply };
             }
             Err(error) => error,
         };
 
-        let not_executed = |reason: &str| reply(&format!("not executed: {reason}"));
+        let not_executed = |reason: &str| error_reply(&format!("not executed: {reason}"));
         let reply = match error.kind() {
             CallErrorKind::Service
             | CallErrorKind::ReplyTooLarge
             | CallErrorKind::QueryPanicked
                 if !is_write =>
             {
-                reply(error.reason())
+                error_reply(error.reason())
             }
-            CallErrorKind::Service | CallErrorKind::ReplyTooLarge => reply(&error.to_string()),
+            CallErrorKind::Service | CallErrorKind::ReplyTooLarge => {
+                error_reply(&error.to_string())
+            }
             CallErrorKind::PermissionDenied => {
                 return LinkEvent::ReadOnly {
                     parts,
@@ -564,13 +572,14 @@ impl Link {
         LinkEvent::Refused { parts, reply }
     }
 
-    /// Retires a request and returns it, unless it's an upload with another piece to send.
+    /// Retires a request and returns it. If it's an upload with more to send, sends the next piece
+    /// and returns `None`.
     fn complete(
         &mut self,
         ticket: Ticket,
         result: &Result<Bytes, CallError>,
         now: Instant,
-    ) -> io::Result<Option<Sent>> {
+    ) -> io::Result<Option<SentRequest>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;
 
@@ -584,7 +593,7 @@ impl Link {
         Ok(Some(sent))
     }
 
-    /// Buffers a message, and returns the log entry's notices once they're complete.
+    /// Returns the log entry's notices once all its messages have arrived.
     fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
@@ -708,7 +717,7 @@ mod tests {
             [(true, &[single(1), single(3)][..]), (false, &[single(2)])]
         );
         assert!(!link.withdraw(1));
-        assert_eq!(link.without_messages(), [2, 5].into());
+        assert_eq!(link.connections_without_writes(), [2, 5].into());
     }
 
     /// A service that answers every request without a notice.
@@ -792,14 +801,14 @@ mod tests {
         let (mut link, _node) = link();
         link.queue(part(1, "incr"));
         link.leave(2);
-        assert_eq!(link.give_up_if_cut_off(START), None);
-        let event = link.give_up_if_cut_off(START + TIMEOUT);
+        assert_eq!(link.abandon_if_cut_off(START), None);
+        let event = link.abandon_if_cut_off(START + TIMEOUT);
         assert!(
             matches!(&event, Some(LinkEvent::Refused { parts, .. }) if parts == &[single(1)]),
             "{event:?}"
         );
         link.check();
-        assert_eq!(link.without_messages(), [2].into());
+        assert_eq!(link.connections_without_writes(), [2].into());
     }
 
     #[test]
@@ -841,9 +850,9 @@ mod tests {
         let (link, _node) = link();
         let outcome = |is_write, result| {
             link.outcome(
-                Sent {
+                SentRequest {
                     is_write,
-                    ..Sent::default()
+                    ..SentRequest::default()
                 },
                 result,
             )

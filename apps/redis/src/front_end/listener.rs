@@ -19,7 +19,6 @@ const DENIED: &str = "DENIED this front end acts with the key of its user; to se
 
 #[derive(Debug)]
 pub(super) struct Identity {
-    /// Identifies this process to the service.
     pub(super) origin: Origin,
     /// Hash of the boot id and network namespace. Without `/proc`, unique to this process.
     pub(super) machine: u64,
@@ -29,7 +28,6 @@ pub(super) struct Identity {
 pub(super) struct Listener {
     socket: TcpListener,
     address: SocketAddr,
-    /// Whether to serve only local clients running as root or as our own user.
     is_private: bool,
     /// Whether a connection may be pending. Events are edge-triggered.
     is_readable: bool,
@@ -73,9 +71,9 @@ impl Listener {
 
     pub(super) fn identity(&self) -> Identity {
         let started = r2p2_udp::wall_time();
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")
             .unwrap_or_else(|_| started.to_string());
-        let machine = format!("{boot} {:?}", fs::read_link("/proc/self/ns/net").ok());
+        let machine = format!("{boot_id} {:?}", fs::read_link("/proc/self/ns/net").ok());
         let hash = |text: &str| digest_of(&DigestKey::default(), [0; 3], text.as_bytes()).0 as u64;
 
         let origin = Origin {
@@ -92,7 +90,8 @@ impl Listener {
     /// towards `nodes`.
     pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
         let ip = self.address.ip().to_canonical();
-        let source = |node: Address| {
+        // Connecting a UDP socket picks a route without sending anything.
+        let source_address = |node: Address| {
             let any: IpAddr = if node.ipv4().is_some() {
                 Ipv4Addr::UNSPECIFIED.into()
             } else {
@@ -102,7 +101,7 @@ impl Listener {
             socket.connect((node.ip(), node.port())).ok()?;
             Some(socket.local_addr().ok()?.ip())
         };
-        let is_served =
+        let is_reachable =
             |source: &IpAddr| !source.is_loopback() && (source.is_ipv4() || ip.is_ipv6());
 
         match ip {
@@ -111,8 +110,8 @@ impl Listener {
             }
             _ if ip.is_loopback() || self.is_private => Reach::Loopback(ip.to_string()),
             _ if ip.is_unspecified() => nodes
-                .filter_map(source)
-                .find(is_served)
+                .filter_map(source_address)
+                .find(is_reachable)
                 .map_or(Reach::AnyAddress, |ip| Reach::Everywhere(ip.to_string())),
             _ => Reach::Everywhere(ip.to_string()),
         }
@@ -150,8 +149,8 @@ impl Listener {
         }
 
         self.refused += 1;
-        // A client that has already closed never sees the error, so log it, but don't let
-        // unauthenticated peers flood the log.
+        // A client that has already closed never sees the error, so we log it too, at a rate that
+        // can't flood the log.
         if self.refused.is_power_of_two() {
             tracing::warn!(
                 client = %peer,

@@ -2,7 +2,6 @@
 
 use crate::resp::{Blob, Command, write};
 
-/// Limits the subscriptions per connection.
 const NAMES_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 64;
 /// Prefixes of Sentinel's channel names, without the leading `+` or `-`.
@@ -25,13 +24,12 @@ struct Subscription {
     name: Blob,
 }
 
-/// One connection's Sentinel subscriptions.
 #[derive(Debug, Default)]
-pub(super) struct Listening(Vec<Subscription>);
+pub(super) struct SentinelSubscriptions(Vec<Subscription>);
 
-impl Listening {
-    /// Whether `command` is for Sentinel channels and within our limits. With `is_sentinel_only`,
-    /// every channel counts as one.
+impl SentinelSubscriptions {
+    /// Whether `command` only names Sentinel channels, and stays within our limits. With
+    /// `is_sentinel_only`, every channel counts as Sentinel's.
     pub(super) fn handles(&self, command: &Command, is_sentinel_only: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"]
@@ -39,7 +37,7 @@ impl Listening {
                 .find_map(|sign| name.strip_prefix(sign.as_bytes()))
         }
 
-        // node-redis includes one name without a sign.
+        // The sign is optional, because node-redis includes one name without it.
         let is_event = |name| {
             let name = without_sign(name).unwrap_or(name);
             EVENTS
@@ -61,7 +59,6 @@ impl Listening {
         }
     }
 
-    /// Executes `(P)SUBSCRIBE` or `(P)UNSUBSCRIBE`, and returns the confirmations.
     pub(super) fn execute(&mut self, command: &Command, resp3: bool) -> Vec<u8> {
         let is_pattern = command.name.starts_with('p');
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
@@ -69,8 +66,8 @@ impl Listening {
             names.extend(
                 self.0
                     .iter()
-                    .filter(|own| own.is_pattern == is_pattern)
-                    .map(|own| own.name.clone()),
+                    .filter(|existing| existing.is_pattern == is_pattern)
+                    .map(|existing| existing.name.clone()),
             );
         }
 
@@ -89,16 +86,16 @@ impl Listening {
             return confirm(write::null(resp3), self.0.len());
         }
 
-        let change = |name: Blob| {
+        let apply = |name: Blob| {
             let encoded = write::bulk(&name);
             let subscription = Subscription { is_pattern, name };
-            self.0.retain(|own| *own != subscription);
+            self.0.retain(|existing| *existing != subscription);
             if !command.name.contains("un") {
                 self.0.push(subscription);
             }
             confirm(encoded, self.0.len())
         };
-        names.into_iter().flat_map(change).collect()
+        names.into_iter().flat_map(apply).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -108,10 +105,9 @@ impl Listening {
     pub(super) fn has_pattern_for(&self, channel: &str) -> bool {
         self.0
             .iter()
-            .any(|own| own.is_pattern && matches(&own.name, channel.as_bytes()))
+            .any(|existing| existing.is_pattern && matches(&existing.name, channel.as_bytes()))
     }
 
-    /// Encodes `message` once for each subscription that matches `channel`.
     pub(super) fn messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
         let channel = channel.as_bytes();
         let message = message.as_bytes();
@@ -130,28 +126,30 @@ impl Listening {
 
 /// Matches a glob with `*`, `?` and classes like `[-+]`. `text` must be under 64 bytes.
 fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
-    // Bit n is set if the pattern so far matches n bytes. Backtracking could take years.
-    let mut ends = 1_u64;
+    // Backtracking takes exponential time, so we track all candidates at once: bit n is set if the
+    // pattern so far matches the first n bytes of `text`.
+    let mut matched_lens = 1_u64;
     while let Some((&first, rest)) = pattern.split_first() {
-        let list_len = rest.iter().position(|byte| first == b'[' && *byte == b']');
-        let accepts = |byte: &u8| {
-            list_len.map_or(first == b'?' || first == *byte, |len| {
-                rest[..len].contains(byte)
-            })
+        let class_len = rest.iter().position(|byte| first == b'[' && *byte == b']');
+        let accepts = |byte: &u8| match class_len {
+            Some(len) => rest[..len].contains(byte),
+            None => first == b'?' || first == *byte,
         };
+        // Bit n is set if this pattern element accepts `text[n]`.
         let accepted = text
             .iter()
             .rev()
             .fold(0, |bits, byte| bits << 1 | u64::from(accepts(byte)));
 
-        ends = if first == b'*' {
-            ends | ends.wrapping_neg()
+        matched_lens = if first == b'*' {
+            // Sets every bit from the lowest set one upwards.
+            matched_lens | matched_lens.wrapping_neg()
         } else {
-            (ends & accepted) << 1
+            (matched_lens & accepted) << 1
         };
-        pattern = &rest[list_len.map_or(0, |len| len + 1)..];
+        pattern = &rest[class_len.map_or(0, |len| len + 1)..];
     }
-    ends >> text.len() & 1 == 1
+    matched_lens >> text.len() & 1 == 1
 }
 
 #[cfg(test)]

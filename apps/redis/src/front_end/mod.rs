@@ -1,21 +1,11 @@
 //! The front end: a stateless Redis server that proxies commands to the cluster.
 //!
-//! One thread serves all connections. It answers commands that only affect the connection itself,
-//! and sends the rest over the link of the connection's user. A connection isn't read while it
-//! waits for the cluster, so overload turns into TCP backpressure.
+//! One thread serves all [`Connections`]. It answers commands that only affect the connection
+//! itself, and sends the rest to the cluster over the [`Link`] of the connection's user. A
+//! connection isn't read while it waits for the cluster, so overload turns into TCP backpressure.
 //!
-//! [`FrontEnd`] is just the event loop. The state lives in its components:
-//!
-//! | Component | State |
-//! |---|---|
-//! | [`Listener`] | the TCP port |
-//! | [`Connections`] | client connections, and limits on their number and memory |
-//! | [`Users`] | names and passwords for `AUTH` |
-//! | [`Link`] | one user's session with the cluster, and its pending commands |
-//! | [`Exports`] | RDB downloads in progress |
-//! | [`Scripts`] | scripts in flight |
-//! | [`Probe`] | the service's status, polled with the front end's own key |
-//! | [`Sentinel`] | the front end addresses that Sentinel clients are given |
+//! [`FrontEnd`] is just the event loop. Alongside the clients' traffic, the [`Probe`] polls the
+//! service's status, and [`Sentinel`] tells Sentinel clients about the other front ends.
 
 mod connection;
 mod connections;
@@ -47,7 +37,7 @@ use r2p2_udp::Clock;
 
 use crate::listing::NAME_LEN_MAX;
 use crate::notice::Notice;
-use crate::request::{OVERHEAD_MAX, OWN};
+use crate::request::{OVERHEAD_MAX, PROBE_CONNECTION};
 use connection::{Connection, Context};
 use connections::{CONNECTIONS_MAX, Connections, Outgoing};
 use exports::Exports;
@@ -56,13 +46,13 @@ use listener::Listener;
 use probe::Probe;
 use scripts::Scripts;
 use sentinel::Sentinel;
-use stream::KEPT_MAX;
+use stream::BUFFER_REUSE_MAX;
 use tls::Certificate;
 use transfers::SOCKETS_MAX;
 use users::Users;
 pub use users::{password, read_password};
 
-/// Limits accepts per loop iteration, so that a connection flood can't starve existing clients.
+/// Keeps a connection flood from starving existing clients.
 const ACCEPTS_MAX: usize = 256;
 
 const LISTENER: Token = Token(usize::MAX);
@@ -103,9 +93,7 @@ pub struct Options {
 pub struct FrontEnd {
     poll: Poll,
     clock: Clock,
-    /// Start of the current loop iteration.
     now: Instant,
-    /// Size limit for a command or transaction, in bytes.
     len_max: usize,
     listener: Listener,
     connections: Connections,
@@ -175,25 +163,27 @@ impl FrontEnd {
             listener.address().port(),
         );
 
-        let open = |(name, key_file)| Link::open(name, key_file, &options.client, identity.origin);
+        let open_link =
+            |(name, key_file)| Link::open(name, key_file, &options.client, identity.origin);
         let links = users
             .key_files()
             .chain([("the front end", None)])
-            .map(open)
+            .map(open_link)
             .collect::<io::Result<Vec<_>>>()?;
         for link in &links {
             link.register(poll.registry(), LINKS)?;
         }
 
         let reserved_files = 32 + 8 * links.len();
-        let files = hovercraft_platform::process::raise_open_files().saturating_sub(reserved_files);
+        let available_files =
+            hovercraft_platform::process::raise_open_files().saturating_sub(reserved_files);
         Ok(Self {
             poll,
             clock,
             now: clock.now(),
             len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
             connections: Connections::new(
-                files.min(CONNECTIONS_MAX),
+                available_files.min(CONNECTIONS_MAX),
                 listener.address(),
                 certificate,
             ),
@@ -233,13 +223,13 @@ impl FrontEnd {
 
         let mut events = Events::with_capacity(1024);
         loop {
-            let links_due = self
+            let link_timeout = self
                 .links
                 .iter()
                 .map(Link::poll_after)
                 .min()
                 .unwrap_or_default();
-            let mut timeout = self.poll_timeout(links_due);
+            let mut timeout = self.poll_timeout(link_timeout);
             if !timeout.is_zero() && self.links.iter().any(|link| link.pause(timeout)) {
                 timeout = Duration::ZERO;
             }
@@ -249,10 +239,10 @@ impl FrontEnd {
             }
 
             self.now = self.clock.now();
-            let mut links_ready = links_due.is_zero();
+            let mut links_ready = link_timeout.is_zero();
             for event in &events {
                 match event.token() {
-                    // The subscriptions of an open session would last until it expires.
+                    // Close the sessions, or their subscriptions would last until they expire.
                     STOP => return self.links.iter_mut().try_for_each(Link::close),
                     LISTENER => self.listener.set_readable(),
                     LINKS => links_ready = true,
@@ -268,19 +258,17 @@ impl FrontEnd {
         }
     }
 
-    /// Returns how long the loop may block, which is at most `links_due`.
-    fn poll_timeout(&self, links_due: Duration) -> Duration {
-        if self.connections.ready() > 0 || self.should_accept() {
+    /// Returns how long the event loop may block before something is due.
+    fn poll_timeout(&self, link_timeout: Duration) -> Duration {
+        if self.connections.ready_count() > 0 || self.should_accept() {
             return Duration::ZERO;
         }
 
-        let due = self.probe.due().min(self.connections.due());
-        let due = self
-            .links
-            .iter()
-            .filter_map(Link::held_until)
-            .fold(due, Instant::min);
-        links_due.min(due.since(self.clock.now()))
+        let mut deadline = self.probe.due().min(self.connections.due());
+        for held_until in self.links.iter().filter_map(Link::held_until) {
+            deadline = deadline.min(held_until);
+        }
+        link_timeout.min(deadline.since(self.clock.now()))
     }
 
     /// Delivers the cluster's replies, accepts and serves connections, and sends their commands.
@@ -290,7 +278,7 @@ impl FrontEnd {
             if links_ready {
                 self.receive(link)?;
             }
-            if let Some(unsent) = self.links[link].give_up_if_cut_off(self.now) {
+            if let Some(unsent) = self.links[link].abandon_if_cut_off(self.now) {
                 self.on_link_event(link, unsent);
                 self.receive(link)?;
             }
@@ -306,7 +294,7 @@ impl FrontEnd {
             .forward(&mut self.connections, self.poll.registry(), LINKS);
         self.connections.wake_stalled(self.now);
         self.release_closed();
-        for served in 0..self.connections.ready() {
+        for served in 0..self.connections.ready_count() {
             if served % SOCKETS_MAX == 0 {
                 self.connections.transfer();
             }
@@ -320,30 +308,31 @@ impl FrontEnd {
         Ok(())
     }
 
+    /// Queues the probe's next request, and the clients' `INFO` commands that were waiting for it.
     fn drive_probe(&mut self) {
-        if self.probe.may_report() {
-            let own_link = &self.links[self.links.len() - 1];
-            let reach = self.listener.reach(own_link.node_addresses());
+        if self.probe.is_ready_to_report() {
+            let probe_link = &self.links[self.links.len() - 1];
+            let reach = self.listener.reach(probe_link.node_addresses());
             self.sentinel.refresh(reach, self.connections.take_usage());
-        } else if self.connections.has_unlisted() {
+        } else if self.connections.is_listing_stale() {
             self.probe.expedite();
         }
 
         let tally = self.connections.tally();
         if let Some(request) = self.probe.poll_request(self.now, tally, &self.sentinel) {
-            self.own_link().queue(request);
+            self.probe_link().queue(request);
         }
         for Outgoing { user, part } in self.probe.take_released() {
             self.links[user].queue(part);
         }
     }
 
-    fn own_link(&mut self) -> &mut Link {
+    fn probe_link(&mut self) -> &mut Link {
         self.links.last_mut().expect("the probe has a link")
     }
 
     fn should_accept(&self) -> bool {
-        self.listener.is_readable() && self.probe.has_result()
+        self.listener.is_readable() && self.probe.has_completed_round()
     }
 
     fn accept(&mut self) {
@@ -364,11 +353,12 @@ impl FrontEnd {
         self.release_closed();
     }
 
+    /// Serves the next ready connection, and queues any commands that it has for the cluster.
     fn serve_next(&mut self) {
         let mut context = Context {
             now: self.now,
             len_max: self.len_max,
-            nodes: self.own_link().nodes(),
+            nodes: self.probe_link().nodes(),
             allows_debugging: self.allows_debugging,
             sentinel: &self.sentinel,
             users: &self.users,
@@ -377,6 +367,7 @@ impl FrontEnd {
         };
         if let Some(outgoing) = self.connections.serve_next(&mut context) {
             match outgoing.part.job.commands() {
+                // `INFO` waits until the probe has refreshed the counters.
                 [only] if only.name == "info" => self.probe.hold(outgoing),
                 _ => self.links[outgoing.user].queue(outgoing.part),
             }
@@ -418,12 +409,12 @@ impl FrontEnd {
                     let must_resend = self.connections.change(part.connection, |connection| {
                         connection.separate_writes(part.commands)
                     });
-                    let answered = if must_resend == Some(true) {
+                    let rejected = if must_resend == Some(true) {
                         0
                     } else {
                         part.commands
                     };
-                    self.complete(part.connection, answered, &reply.repeat(answered));
+                    self.complete(part.connection, rejected, &reply.repeat(rejected));
                 }
             }
             LinkEvent::Retry(parts) => {
@@ -431,10 +422,12 @@ impl FrontEnd {
                     self.complete(part.connection, 0, b"");
                 }
             }
-            // If the connection still exists it sent `RESET`, and gets an error for that instead.
+            // Only resend the leaves of closed connections. An open one sent `RESET`, and gets an
+            // error instead.
             LinkEvent::LeavesLost(ids) => {
                 for id in ids {
-                    if !self.change(id, |_| {}) {
+                    let is_open = self.change(id, |_| {});
+                    if !is_open {
                         self.links[link].leave(id);
                     }
                 }
@@ -450,15 +443,16 @@ impl FrontEnd {
 
     /// Closes the connections that may have missed a message, so they reconnect and resubscribe.
     fn on_messages_lost(&mut self, link: usize, error: &str) {
-        let unaffected = self.links[link].without_messages();
+        let unaffected = self.links[link].connections_without_writes();
         for id in self.connections.awaiting_messages(link, &unaffected) {
             self.abandon(id, error);
         }
 
-        // We may have lost a wake-up, which the service won't repeat.
+        // A lost message may have been a wake-up, which the service won't repeat.
         self.links[link].leave(COLLECT);
     }
 
+    /// Applies a notice from the service to the connection or component that it concerns.
     fn on_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
         match notice {
             Notice::Done {
@@ -469,15 +463,15 @@ impl FrontEnd {
             Notice::WakeUp => self.links[link].leave(COLLECT),
             Notice::Replaced => self.on_messages_lost(link, UNKNOWN),
             Notice::Status(status) => {
-                let is_own = link + 1 == self.links.len();
-                self.probe.set_status(status, is_own);
+                let is_probe_link = link + 1 == self.links.len();
+                self.probe.set_status(status, is_probe_link);
                 self.scripts.set_threshold(self.probe.status().busy_millis);
             }
             Notice::Peers(peers, changed_at) => {
                 let changes = self.sentinel.set_peers(peers, changed_at);
                 if !changes.is_empty() {
                     self.connections
-                        .change_all(|connection| connection.announce(&self.sentinel, &changes));
+                        .modify_all(|connection| connection.announce(&self.sentinel, &changes));
                 }
                 self.release_closed();
             }
@@ -500,50 +494,53 @@ impl FrontEnd {
             Notice::Watching(id, index, exist) => {
                 self.change(id, |connection| connection.watch(index, exist));
             }
-            Notice::Long(id) => self.change_or_leave(link, id, Connection::expect_long_reply),
-            Notice::Blocked(id) => self.change_or_leave(link, id, Connection::block),
+            Notice::Long(id) => self.modify_or_leave(link, id, Connection::expect_long_reply),
+            Notice::Blocked(id) => self.modify_or_leave(link, id, Connection::block),
             Notice::Subscribed(id, counts) => {
-                self.change_or_leave(link, id, |connection| connection.set_subscriptions(counts));
+                self.modify_or_leave(link, id, |connection| connection.set_subscriptions(counts));
             }
         }
     }
 
-    /// Like [`change`](Self::change), but repeats the leave of a closed connection, which may have
-    /// overtaken its last command.
-    fn change_or_leave(&mut self, link: usize, id: u64, change: impl FnOnce(&mut Connection)) {
+    /// Updates a connection. If it has closed, tells the service again, because the first leave may
+    /// have overtaken its last command.
+    fn modify_or_leave(&mut self, link: usize, id: u64, change: impl FnOnce(&mut Connection)) {
         if !self.change(id, change) {
             self.links[link].leave(id);
         }
     }
 
-    /// Completes a connection's part in flight, with replies to its first `answered` commands.
+    /// Delivers the replies to the first `answered` commands in flight.
     fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
-        if id == OWN {
+        if id == PROBE_CONNECTION {
             self.on_probe_reply(output);
             return;
         }
+
         self.end_script(id, output);
         let amended = self.connections.amend(id, output, &self.probe);
         let output = amended.as_deref().unwrap_or(output);
         self.change(id, |connection| {
             connection.complete(answered, output);
             // Freeing a large buffer now lets the next connection reuse it while it's still cached.
-            if output.len() > KEPT_MAX {
+            if output.len() > BUFFER_REUSE_MAX {
                 connection.flush();
             }
         });
     }
 
-    /// If the cluster has just become unreachable, disconnects all clients so that they fail over.
+    /// Passes a reply to the probe. If the cluster has just become unreachable, disconnects all
+    /// clients so that they fail over.
     fn on_probe_reply(&mut self, reply: &[u8]) {
-        let is_cut_off = self.own_link().is_cut_off();
-        if !self.probe.on_reply(reply, is_cut_off, self.now) {
+        let is_cut_off = self.probe_link().is_cut_off();
+        let became_unreachable = self.probe.on_reply(reply, is_cut_off, self.now);
+        if !became_unreachable {
             return;
         }
 
         let refusal = self.probe.refusal().unwrap_or_default();
         let error = format!("{UNKNOWN} ({})", refusal.trim_start_matches("LOADING "));
-        self.connections.change_all(|connection| {
+        self.connections.modify_all(|connection| {
             if connection.is_waiting() || connection.is_subscribed() {
                 connection.fail(&error);
             } else {
@@ -553,9 +550,9 @@ impl FrontEnd {
         self.release_closed();
     }
 
-    /// Fails a connection whose commands have an unknown outcome.
+    /// Closes a connection with `error`, because the outcome of its commands is unknown.
     fn abandon(&mut self, id: u64, error: &str) {
-        if id == OWN {
+        if id == PROBE_CONNECTION {
             self.on_probe_reply(error.as_bytes());
             return;
         }
@@ -563,7 +560,6 @@ impl FrontEnd {
         self.change(id, |connection| connection.fail(error));
     }
 
-    /// Answers any `SCRIPT KILL` waiting for the script of connection `id`.
     fn end_script(&mut self, id: u64, output: &[u8]) {
         let Some(killers) = self.scripts.end(id, output) else {
             return;
@@ -573,7 +569,7 @@ impl FrontEnd {
         }
     }
 
-    /// Modifies a connection and schedules it to be served. Returns false if it's gone.
+    /// Returns false if the connection is gone.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
         let exists = self.connections.change(id, change).is_some();
         self.release_closed();
@@ -593,7 +589,6 @@ impl FrontEnd {
         }
     }
 
-    /// Asserts the invariants of all components.
     fn check(&self) {
         self.connections.check();
         self.users.check();

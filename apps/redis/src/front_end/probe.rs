@@ -1,11 +1,11 @@
 //! Polls the service's status, and reports the front end's statistics.
 //!
 //! Each round reads `INFO` from one server, which also returns the [`Status`] and shows that a
-//! majority is reachable. If anything changed, the round ends with a [`Report`], whose reply
-//! carries the service's counters and the other front ends.
+//! majority is reachable. If anything changed, we then send a [`Report`], whose reply carries the
+//! service's counters and the other front ends.
 //!
 //! A client's `INFO` waits for a full round, so its counters include every command that we've
-//! answered and are never lower than any front end has shown.
+//! answered, and are never lower than any front end has shown.
 
 use std::time::Duration;
 
@@ -17,10 +17,9 @@ use super::sentinel::Sentinel;
 use super::tally::Tally;
 use crate::counters::{Counts, Report};
 use crate::notice::Status;
-use crate::request::{Job, Mode, OWN, Part};
+use crate::request::{Job, Mode, PROBE_CONNECTION, Part};
 use crate::resp::{Command, Pipeline, read, write};
 
-/// Time between rounds.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Time between rounds if there's a memory limit, or our listing is out of date.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -51,7 +50,6 @@ impl Held {
     }
 }
 
-/// The latest sample of the service's command rate.
 #[derive(Debug, Default)]
 struct Rate {
     at: Instant,
@@ -65,14 +63,11 @@ pub(super) struct Probe {
     memory_max: Option<u64>,
     phase: Phase,
     due: Instant,
-    /// When the last round ended.
     ended: Instant,
-    /// When we last sent a report.
     reported: Option<Instant>,
     held: Held,
-    has_result: bool,
+    has_completed_round: bool,
     version: Option<String>,
-    /// The error reply while the cluster is unreachable.
     refusal: Option<String>,
     used_memory: u64,
     status: Status,
@@ -90,8 +85,6 @@ impl Probe {
         }
     }
 
-    /// Returns when to next call [`poll_request`](Self::poll_request) and
-    /// [`take_released`](Self::take_released).
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
@@ -100,17 +93,14 @@ impl Probe {
         }
     }
 
-    /// Starts the next round as soon as [`INTERVAL_MIN`] allows.
     pub(super) fn expedite(&mut self) {
         self.due = self.due.min(self.ended + INTERVAL_MIN);
     }
 
-    /// Whether the next request may be a report, which includes our listing.
-    pub(super) fn may_report(&self) -> bool {
+    pub(super) fn is_ready_to_report(&self) -> bool {
         matches!(self.phase, Phase::Read(_))
     }
 
-    /// Holds a client's `INFO` until a full round has refreshed the counters.
     pub(super) fn hold(&mut self, info: Outgoing) {
         self.held.next.push(info);
     }
@@ -127,28 +117,8 @@ impl Probe {
         sentinel: &Sentinel,
     ) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
-            Phase::Idle if now >= self.due || !self.held.next.is_empty() => {
-                std::mem::swap(&mut self.held.next, &mut self.held.current);
-                self.phase = Phase::Reading;
-                Job::Commands(Pipeline::One(Command::of(&[
-                    b"info", b"server", b"memory", b"stats", b"cpu",
-                ])))
-            }
-            Phase::Read(mut report) => {
-                let is_needed = !sentinel.is_current(self.status.listings_changed_at)
-                    || !self.held.current.is_empty();
-                if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_INTERVAL) {
-                    report.counts = tally.take();
-                }
-                if !is_needed && report.counts.is_empty() {
-                    self.end_round(now);
-                    return None;
-                }
-
-                self.phase = Phase::Reporting;
-                self.reported = Some(now);
-                Job::Report(report, sentinel.listing().clone().into())
-            }
+            Phase::Idle if now >= self.due || !self.held.next.is_empty() => self.start_round(),
+            Phase::Read(report) => self.report_or_end_round(report, now, tally, sentinel)?,
             phase => {
                 self.phase = phase;
                 return None;
@@ -156,11 +126,40 @@ impl Probe {
         };
 
         Some(Part {
-            connection: OWN,
+            connection: PROBE_CONNECTION,
             mode: Mode::default(),
             job,
             output_len: 0,
         })
+    }
+
+    fn start_round(&mut self) -> Job {
+        std::mem::swap(&mut self.held.next, &mut self.held.current);
+        self.phase = Phase::Reading;
+        let info = Command::of(&[b"info", b"server", b"memory", b"stats", b"cpu"]);
+        Job::Commands(Pipeline::One(info))
+    }
+
+    fn report_or_end_round(
+        &mut self,
+        mut report: Box<Report>,
+        now: Instant,
+        tally: &mut Tally,
+        sentinel: &Sentinel,
+    ) -> Option<Job> {
+        let is_urgent =
+            !sentinel.is_current(self.status.listings_changed_at) || !self.held.current.is_empty();
+        if is_urgent || self.reported.is_some_and(|at| now >= at + REPORT_INTERVAL) {
+            report.counts = tally.take();
+        }
+        if !is_urgent && report.counts.is_empty() {
+            self.end_round(now);
+            return None;
+        }
+
+        self.phase = Phase::Reporting;
+        self.reported = Some(now);
+        Some(Job::Report(report, sentinel.listing().clone().into()))
     }
 
     /// Handles the reply or error for our last request. Returns whether the cluster has just become
@@ -171,27 +170,28 @@ impl Probe {
             self.on_info(reply, version);
             return false;
         }
+
         let why = String::from_utf8_lossy(reply.trim_ascii()).replace("-ERR not executed: ", "");
-        let is_lost = reply != write::OK && (is_cut_off || self.version.is_none());
-        let is_new = is_lost && self.refusal.is_none();
-        if is_new {
+        let is_unreachable = reply != write::OK && (is_cut_off || self.version.is_none());
+        let became_unreachable = is_unreachable && self.refusal.is_none();
+        if became_unreachable {
             tracing::warn!(
                 "this front end does not reach its cluster, and refuses commands: {why}"
             );
-        } else if !self.has_result && !is_reading && reply != write::OK {
+        } else if !self.has_completed_round && !is_reading && reply != write::OK {
             tracing::warn!(
                 "cannot report this front end, so it will be missing from the list of sentinels \
                  and from INFO counters; its own key should permit writes: {why}"
             );
         }
 
-        if is_lost {
+        if is_unreachable {
             self.refusal = Some(format!(
                 "LOADING this front end does not reach its cluster: {why}"
             ));
         }
         self.end_round(now);
-        is_new
+        became_unreachable
     }
 
     fn on_info(&mut self, reply: &[u8], version: &str) {
@@ -217,25 +217,26 @@ impl Probe {
     fn end_round(&mut self, now: Instant) {
         self.held.released.append(&mut self.held.current);
         self.phase = Phase::Idle;
-        self.has_result = true;
+        self.has_completed_round = true;
         self.ended = now;
 
         let watches_memory = self.memory_max().is_some() && self.refusal.is_none();
-        self.due = now
-            + if watches_memory {
-                INTERVAL_MIN
-            } else {
-                INTERVAL
-            };
+        let interval = if watches_memory {
+            INTERVAL_MIN
+        } else {
+            INTERVAL
+        };
+        self.due = now + interval;
     }
 
-    /// Stores `status` unless it's stale. `is_own` means that it answers our own poll.
-    pub(super) fn set_status(&mut self, status: Status, is_own: bool) {
+    /// Stores `status`, unless it's older than the one we have.
+    pub(super) fn set_status(&mut self, status: Status, is_from_probe: bool) {
         // The replies to a client's `CONFIG SET` and to our poll can overtake each other. But a
-        // restarted cluster also has lower indices, so we accept whatever follows a stale poll.
+        // restarted cluster also has lower indices, so after an outdated poll we accept any next
+        // status.
         if status.index >= self.status.index {
             self.status = status;
-        } else if is_own {
+        } else if is_from_probe {
             self.status.index = 0;
         }
     }
@@ -247,24 +248,24 @@ impl Probe {
     pub(super) fn set_totals(&mut self, totals: Counts, now: Instant) {
         let commands = info::commands(&totals);
         if now >= self.rate.at + REPORT_INTERVAL {
-            let executed = commands.saturating_sub(self.rate.commands);
-            let per_second = executed as f64 / now.since(self.rate.at).as_secs_f64();
+            // The first sample has nothing to compare with.
+            let per_second = if self.rate.commands > 0 {
+                let executed = commands.saturating_sub(self.rate.commands);
+                (executed as f64 / now.since(self.rate.at).as_secs_f64()) as u64
+            } else {
+                0
+            };
             self.rate = Rate {
                 at: now,
                 commands,
-                per_second: if self.rate.commands > 0 {
-                    per_second as u64
-                } else {
-                    0
-                },
+                per_second,
             };
         }
         self.totals = totals;
     }
 
-    /// Whether the first round has ended, so that we know whether to serve new connections.
-    pub(super) fn has_result(&self) -> bool {
-        self.has_result
+    pub(super) fn has_completed_round(&self) -> bool {
+        self.has_completed_round
     }
 
     pub(super) fn version(&self) -> Option<&str> {
@@ -283,12 +284,10 @@ impl Probe {
         &self.totals
     }
 
-    /// Returns the service's recent commands per second.
     pub(super) fn rate(&self) -> u64 {
         self.rate.per_second
     }
 
-    /// Returns the effective memory limit in bytes.
     pub(super) fn memory_max(&self) -> Option<u64> {
         match self.status.memory_max {
             0 => self.memory_max,
@@ -345,7 +344,7 @@ pub(super) mod tests {
     #[test]
     fn commands_are_refused_before_the_first_reply_and_without_a_majority_but_not_under_overload() {
         let mut probe = Probe::new(None);
-        assert!(!probe.has_result() && fail(&mut probe, START, false));
+        assert!(!probe.has_completed_round() && fail(&mut probe, START, false));
         assert_eq!(
             probe.refusal(),
             Some("LOADING this front end does not reach its cluster: no node answers")

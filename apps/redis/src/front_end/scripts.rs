@@ -25,13 +25,10 @@ pub(super) struct Scripts {
 #[derive(Debug)]
 struct Script {
     started: Instant,
-    /// The command that kills this kind of script.
     kill: &'static str,
-    /// Connections waiting in that command.
     killers: Vec<u64>,
 }
 
-/// The connections that were waiting to kill a script, and their reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Killers {
     pub(super) connections: Vec<u64>,
@@ -39,7 +36,7 @@ pub(super) struct Killers {
 }
 
 impl Scripts {
-    /// Sets the `BUSY` threshold. 0 disables it.
+    /// 0 disables `BUSY`.
     pub(super) fn set_threshold(&mut self, millis: u64) {
         self.threshold = match millis {
             0 => None,
@@ -47,14 +44,13 @@ impl Scripts {
         };
     }
 
-    /// Starts tracking the script in `job`, if there is one.
     pub(super) fn begin(&mut self, connection: u64, job: &Job, started: Instant) {
-        let kill = |command: &Command| match command.name {
+        let kill_command = |command: &Command| match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" => Some("script|kill"),
             "fcall" | "fcall_ro" => Some("function|kill"),
             _ => None,
         };
-        if let Some(kill) = job.commands().iter().find_map(kill) {
+        if let Some(kill) = job.commands().iter().find_map(kill_command) {
             let script = Script {
                 started,
                 kill,
@@ -69,11 +65,13 @@ impl Scripts {
         let Some(threshold) = self.threshold else {
             return Ok(());
         };
+
         let is_local =
             kind == Kind::Connection && !matches!(name, "exec" | "script|kill" | "function|kill");
         if is_local || name == "function|stats" {
             return Ok(());
         }
+
         let busy = self
             .by_connection
             .values()
@@ -92,8 +90,8 @@ impl Scripts {
         self.threshold.is_some() && !self.by_connection.is_empty()
     }
 
-    /// Makes connection `killer` wait for the oldest script, if there is one.
-    pub(super) fn await_end(&mut self, killer: u64) -> Result<(), &'static str> {
+    /// Makes connection `killer` wait for the oldest script to end.
+    pub(super) fn add_killer(&mut self, killer: u64) -> Result<(), &'static str> {
         let oldest = self
             .by_connection
             .values_mut()
@@ -103,7 +101,8 @@ impl Scripts {
         Ok(())
     }
 
-    /// Stops tracking a connection's script, which ended with `output`.
+    /// Stops tracking a connection's script, and returns the connections that were waiting to kill
+    /// it.
     pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<Killers> {
         let connections = self.by_connection.remove(&connection)?.killers;
         if connections.is_empty() {
@@ -119,7 +118,6 @@ impl Scripts {
         Some(Killers { connections, reply })
     }
 
-    /// Asserts that no connection is waiting for more than one script.
     pub(super) fn check(&self) {
         let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
         assert!(
@@ -170,11 +168,11 @@ mod tests {
     fn a_kill_waits_for_the_oldest_script_and_reports_how_it_ended() {
         let mut scripts = Scripts::default();
         scripts.begin(1, &job("set"), START);
-        assert_eq!(scripts.await_end(8), Err(NOT_BUSY));
+        assert_eq!(scripts.add_killer(8), Err(NOT_BUSY));
 
         scripts.begin(3, &job("eval"), START);
         scripts.begin(2, &job("fcall"), START + MILLI);
-        scripts.await_end(8).unwrap();
+        scripts.add_killer(8).unwrap();
         scripts.check();
         assert_eq!(
             scripts.end(3, b"-ERR Script killed by user\r\n"),
@@ -184,7 +182,7 @@ mod tests {
             })
         );
 
-        scripts.await_end(9).unwrap();
+        scripts.add_killer(9).unwrap();
         assert_eq!(
             scripts.end(2, b":1\r\n"),
             Some(Killers {

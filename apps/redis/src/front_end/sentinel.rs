@@ -4,8 +4,8 @@
 //! cluster, and no master otherwise. Clients then move on to their next address immediately,
 //! without waiting for failure detection.
 //!
-//! Front ends with the same key exchange [`Listing`]s through the log and report each other as
-//! sentinels. Listings include the client hosts, for two reasons:
+//! Front ends with the same key exchange [`Listing`]s through the log, and report each other as
+//! sentinels. A listing includes the hosts of its clients, for two reasons:
 //!
 //! - Repeated queries on a connection return the front end that the host already uses. Redisson
 //!   asks a random sentinel every second, and would otherwise keep moving.
@@ -31,18 +31,17 @@ pub(super) struct Sentinel {
     /// Overrides the address that clients connected to.
     announced: Option<(String, u16)>,
     peers: Vec<Listing>,
-    /// Log index of the last change reflected in `peers`, or `None` if `own` isn't listed yet.
+    /// Log index of the last change reflected in `peers`, or `None` if we aren't listed yet.
     listed_at: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
-    /// The address that the client connected to.
+    /// The local address that the client connected to.
     pub(super) at: SocketAddr,
     pub(super) host: Host,
     pub(super) resp3: bool,
-    /// Whether this connection has already queried the master's address.
-    pub(super) has_asked: bool,
+    pub(super) has_queried_master: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,13 +55,10 @@ pub(super) struct Cluster {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Usage {
     pub(super) host: Host,
-    /// Whether it accesses data, and so belongs in [`Listing::users`].
     pub(super) is_user: bool,
-    /// Whether it has queried the master and subscribed, and so belongs in [`Listing::listeners`].
     pub(super) is_listener: bool,
 }
 
-/// Peers that have appeared or disappeared.
 #[derive(Debug)]
 pub(super) struct Changes {
     added: Vec<Listing>,
@@ -97,7 +93,8 @@ impl Sentinel {
         }
     }
 
-    /// Hashes a client's address, or our machine id for loopback, which is the same everywhere.
+    /// Identifies a client's host by a hash of its address. Loopback addresses are the same
+    /// everywhere, so for those we hash our machine id.
     pub(super) fn host(&self, ip: IpAddr) -> Host {
         let name = if ip.to_canonical().is_loopback() {
             self.own.machine.to_string()
@@ -107,13 +104,12 @@ impl Sentinel {
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    /// Rebuilds our listing. An announced address overrides `reach`.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
         let reach = self
             .announced
             .as_ref()
             .map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
-        let mut own = Listing {
+        let mut listing = Listing {
             reach,
             users: BTreeSet::new(),
             listeners: BTreeSet::new(),
@@ -121,16 +117,16 @@ impl Sentinel {
         };
 
         for usage in connections {
-            if usage.is_user && own.users.len() < HOSTS_MAX {
-                own.users.insert(usage.host);
+            if usage.is_user && listing.users.len() < HOSTS_MAX {
+                listing.users.insert(usage.host);
             }
-            if usage.is_listener && own.listeners.len() < HOSTS_MAX {
-                own.listeners.insert(usage.host);
+            if usage.is_listener && listing.listeners.len() < HOSTS_MAX {
+                listing.listeners.insert(usage.host);
             }
         }
 
-        if own != self.own {
-            self.own = own;
+        if listing != self.own {
+            self.own = listing;
             self.listed_at = None;
         }
     }
@@ -139,13 +135,13 @@ impl Sentinel {
         &self.own
     }
 
-    /// Whether our listing already accounts for `usage`.
     pub(super) fn covers(&self, usage: Usage) -> bool {
         (!usage.is_user || may_contain(&self.own.users, usage.host))
             && (!usage.is_listener || may_contain(&self.own.listeners, usage.host))
     }
 
-    /// Whether the service has our current listing, and we've seen its change at `changed_at`.
+    /// Whether the service has our current listing, and our peers are up to date as of
+    /// `changed_at`.
     pub(super) fn is_current(&self, changed_at: u64) -> bool {
         self.listed_at == Some(changed_at)
     }
@@ -174,8 +170,8 @@ impl Sentinel {
         changes
     }
 
-    /// Returns the (channel, message) events for a subscriber. `by_pattern` says whether it
-    /// subscribed to [`SWITCH`] with a pattern.
+    /// Returns the (channel, message) events that `changes` cause for a subscriber. `by_pattern`
+    /// says whether it subscribed to [`SWITCH`] with a pattern.
     ///
     /// Libraries use separate connections for events and data, so we match them up by host.
     pub(super) fn events(
@@ -185,47 +181,50 @@ impl Sentinel {
         by_pattern: bool,
     ) -> Vec<(&'static str, String)> {
         let name = &self.own.master;
-        let master = self.usual_master(client).join(" ");
-        let has_other = self
+        let master = self.preferred_master(client).join(" ");
+        let uses_live_front_end = self
             .peers
             .iter()
             .chain([&self.own])
             .any(|listing| listing.users.contains(&client.host));
 
-        let has_lost = |gone: &&Listing| {
-            if client.has_asked {
-                // Jedis queries and subscribes at every sentinel. Its pool may be empty, and it
-                // never queries again.
+        let needs_switch = |gone: &&Listing| {
+            if client.has_queried_master {
+                // Jedis queries each sentinel only once and then subscribes, so it needs the event
+                // even if it had no data connection.
                 may_contain(&gone.listeners, client.host)
             } else {
-                // Lettuce uses a pattern and waits for a message. ioredis doesn't need one, and
-                // would drop a healthy connection over it.
-                may_contain(&gone.users, client.host) && (by_pattern || !has_other)
+                // Lettuce subscribes by pattern and waits for the event. ioredis doesn't need it,
+                // and would drop a healthy connection.
+                may_contain(&gone.users, client.host) && (by_pattern || !uses_live_front_end)
             }
         };
-        let switch = |gone| {
+        let switch_event = |gone| {
             let old = self
                 .address_of(gone, client)
                 .unwrap_or_else(|| self.address(client))
                 .join(" ");
             (SWITCH, format!("{name} {old} {master}"))
         };
-        let introduce = |new: Address| {
+        let new_sentinel_event = |new: Address| {
             (
                 NEW_SENTINEL,
                 format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")),
             )
         };
 
-        let switches = changes.removed.iter().filter(has_lost).map(switch);
+        let switches = changes
+            .removed
+            .iter()
+            .filter(needs_switch)
+            .map(switch_event);
         let added = changes
             .added
             .iter()
             .filter_map(|peer| self.address_of(peer, client));
-        switches.chain(added.map(introduce)).collect()
+        switches.chain(added.map(new_sentinel_event)).collect()
     }
 
-    /// Returns our address for this client.
     fn address(&self, Client { at, .. }: Client) -> Address {
         let (host, port) = self
             .announced
@@ -234,7 +233,7 @@ impl Sentinel {
         [host, port.to_string()]
     }
 
-    /// Returns `peer`'s address for this client, if the client can reach it.
+    /// Returns `None` if the client can't reach `peer`.
     fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
         let at = client.at.ip().to_canonical();
         let host = match &peer.reach {
@@ -246,8 +245,8 @@ impl Sentinel {
         Some([host, peer.port.to_string()])
     }
 
-    /// Returns the distinct addresses of the other front ends that a client can reach.
     fn others(&self, client: Client) -> Vec<Address> {
+        // Our own address comes first, so that peers that share it are skipped.
         let mut others = vec![self.address(client)];
         for peer in &self.peers {
             if let Some(address) = self.address_of(peer, client)
@@ -259,8 +258,9 @@ impl Sentinel {
         others.split_off(1)
     }
 
-    /// Returns the front end that the client's host already uses, preferring and defaulting to us.
-    fn usual_master(&self, client: Client) -> Address {
+    /// Returns the peer that the client's host already uses, or our own address if it uses us or no
+    /// one.
+    fn preferred_master(&self, client: Client) -> Address {
         let is_used = |peer: &&Listing| {
             peer.users.contains(&client.host) && !self.own.users.contains(&client.host)
         };
@@ -272,7 +272,6 @@ impl Sentinel {
         used.unwrap_or_else(|| self.address(client))
     }
 
-    /// Executes a `SENTINEL` subcommand.
     pub(super) fn execute(
         &self,
         arguments: &[&[u8]],
@@ -280,15 +279,15 @@ impl Sentinel {
         cluster: Cluster,
     ) -> Result<Vec<u8>, String> {
         let name = String::from_utf8_lossy(arguments[0]).to_lowercase();
-        let is_known = arguments.get(1) == Some(&self.own.master.as_bytes());
+        let is_our_master = arguments.get(1) == Some(&self.own.master.as_bytes());
 
         Ok(match (&*name, arguments.len()) {
-            (_, 2) if asks_for_address(arguments[0]) && !(is_known && cluster.is_serving) => {
+            (_, 2) if is_address_query(arguments[0]) && !(is_our_master && cluster.is_serving) => {
                 write::null_array(client.resp3)
             }
-            (_, 2) if asks_for_address(arguments[0]) => {
-                let master = if client.has_asked {
-                    self.usual_master(client)
+            (_, 2) if is_address_query(arguments[0]) => {
+                let master = if client.has_queried_master {
+                    self.preferred_master(client)
                 } else {
                     self.address(client)
                 };
@@ -299,7 +298,7 @@ impl Sentinel {
             }
             ("myid", 1) => write::bulk(id(&self.address(client)).as_bytes()),
             ("master" | "primary" | "replicas" | "slaves" | "sentinels" | "ckquorum", 2)
-                if !is_known =>
+                if !is_our_master =>
             {
                 return Err("ERR No such master with that name".into());
             }
@@ -330,9 +329,9 @@ impl Sentinel {
         })
     }
 
-    /// Real sentinels also count dead peers, and clients may insist on that, so we report at least
-    /// one for every other node.
-    fn other_count(&self, client: Client, cluster: Cluster) -> usize {
+    /// Returns `num-other-sentinels`. Real sentinels also count dead peers, which clients may rely
+    /// on, so we report at least one for every other node.
+    fn other_sentinel_count(&self, client: Client, cluster: Cluster) -> usize {
         self.others(client)
             .len()
             .max(cluster.nodes.saturating_sub(1))
@@ -345,7 +344,7 @@ impl Sentinel {
             ("num-slaves", "0"),
             (
                 "num-other-sentinels",
-                &self.other_count(client, cluster).to_string(),
+                &self.other_sentinel_count(client, cluster).to_string(),
             ),
             ("quorum", &(cluster.nodes / 2 + 1).to_string()),
         ];
@@ -363,7 +362,6 @@ impl Sentinel {
         )
     }
 
-    /// Answers `INFO` as a sentinel.
     pub(super) fn info(
         &self,
         command: &Command,
@@ -372,7 +370,7 @@ impl Sentinel {
         cluster: Cluster,
     ) -> Vec<u8> {
         let address = self.address(client);
-        let count = self.other_count(client, cluster) + 1;
+        let count = self.other_sentinel_count(client, cluster) + 1;
         let id = id(&address);
         let name = &self.own.master;
         let [host, port] = address;
@@ -419,7 +417,7 @@ impl Sentinel {
     }
 }
 
-pub(super) fn asks_for_address(name: &[u8]) -> bool {
+pub(super) fn is_address_query(name: &[u8]) -> bool {
     [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"]
         .iter()
         .any(|subcommand| name.eq_ignore_ascii_case(subcommand))
@@ -430,17 +428,17 @@ fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
     hosts.len() == HOSTS_MAX || hosts.contains(&host)
 }
 
-/// Derives a 40-digit run id from an address.
 fn id(address: &Address) -> String {
     let id = digest_of(&DigestKey::default(), [0; 3], address.join(":").as_bytes()).0;
     format!("{id:040x}")
 }
 
+/// Encodes a master or sentinel as an entry of a `SENTINEL` reply.
 fn entry(
     name: &str,
     address: &Address,
     flags: &str,
-    more: &[(&str, &str)],
+    extra_fields: &[(&str, &str)],
     resp3: bool,
 ) -> Vec<u8> {
     let fields = [
@@ -452,7 +450,7 @@ fn entry(
     ];
     let fields = fields
         .iter()
-        .chain(more)
+        .chain(extra_fields)
         .map(|(name, value)| (*name, write::bulk(value.as_bytes())));
     write::map(&Vec::from_iter(fields), resp3)
 }
@@ -467,12 +465,12 @@ pub(super) mod tests {
         Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)), 0, 0)
     }
 
-    fn client(ip: [u8; 4], has_asked: bool) -> Client {
+    fn client(ip: [u8; 4], has_queried_master: bool) -> Client {
         Client {
             at: (ip, 1).into(),
             host: HOST,
             resp3: false,
-            has_asked,
+            has_queried_master,
         }
     }
 
@@ -519,11 +517,16 @@ pub(super) mod tests {
             let mut sentinel = sentinel();
             sentinel.set_peers(vec![gone, stays.clone()], 1);
             let changes = sentinel.set_peers(vec![stays], 2);
-            [(true, false), (false, true), (false, false)].map(|(has_asked, by_pattern)| {
-                let mut events =
-                    sentinel.events(&changes, client([10, 0, 0, 1], has_asked), by_pattern);
-                events.pop().map(|(_, message)| message).unwrap_or_default()
-            })
+            [(true, false), (false, true), (false, false)].map(
+                |(has_queried_master, by_pattern)| {
+                    let mut events = sentinel.events(
+                        &changes,
+                        client([10, 0, 0, 1], has_queried_master),
+                        by_pattern,
+                    );
+                    events.pop().map(|(_, message)| message).unwrap_or_default()
+                },
+            )
         };
 
         let to_self = "main old 1 host 7";

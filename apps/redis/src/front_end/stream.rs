@@ -12,9 +12,8 @@ use super::tally::Traffic;
 use super::tls::Session;
 
 /// A buffer that has held more than this many bytes is freed rather than reused.
-pub(super) const KEPT_MAX: usize = 2048;
+pub(super) const BUFFER_REUSE_MAX: usize = 2048;
 
-/// The result of I/O done on a [`Stream`]'s behalf.
 #[derive(Debug)]
 pub(super) enum Transferred<'a> {
     /// `is_short` means that the read didn't fill its buffer.
@@ -35,8 +34,8 @@ pub(super) struct Stream {
     output: BytesMut,
     traffic: Traffic,
     sent: u64,
-    /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity excludes consumed bytes, so it can't
-    /// tell us.
+    /// Whether `input` has exceeded [`BUFFER_REUSE_MAX`]. We can't tell from its capacity, which
+    /// excludes consumed bytes.
     is_input_large: bool,
     is_output_large: bool,
     /// Whether input may be pending. Events are edge-triggered.
@@ -90,15 +89,15 @@ impl Stream {
             Transferred::Read { bytes, is_short } => {
                 self.traffic.input += bytes.len();
                 match &mut self.tls {
-                    Some(tls) => {
-                        self.has_tls_ended = self.has_tls_ended
-                            || !tls.open(bytes, &mut self.input, &mut self.output)
+                    Some(tls) if !self.has_tls_ended => {
+                        self.has_tls_ended = !tls.open(bytes, &mut self.input, &mut self.output);
                     }
+                    Some(_) => {}
                     None => self.input.extend_from_slice(bytes),
                 }
 
                 self.has_hung_up |= self.has_tls_ended;
-                self.is_input_large |= self.input.len() > KEPT_MAX;
+                self.is_input_large |= self.input.len() > BUFFER_REUSE_MAX;
                 // A short read drained the socket, and new input will raise a new event.
                 self.is_readable = !is_short || self.has_hung_up;
             }
@@ -113,7 +112,6 @@ impl Stream {
         self.socket.as_raw_fd()
     }
 
-    /// Whether [`fill`](Self::fill) may find input or EOF.
     pub(super) fn is_readable(&self) -> bool {
         self.is_readable
     }
@@ -139,7 +137,6 @@ impl Stream {
         self.sent
     }
 
-    /// Buffers output until the next [`flush`](Self::flush).
     pub(super) fn write(&mut self, bytes: &[u8]) {
         self.traffic.output += bytes.len();
         match &mut self.tls {
@@ -166,14 +163,18 @@ impl Stream {
 
     /// Shrinks the input buffer after large commands have been consumed.
     pub(super) fn shrink_input(&mut self) {
-        if std::mem::replace(&mut self.is_input_large, self.input.len() > KEPT_MAX) {
+        let was_large = std::mem::replace(
+            &mut self.is_input_large,
+            self.input.len() > BUFFER_REUSE_MAX,
+        );
+        if was_large {
             self.input = BytesMut::from(&self.input[..]);
         }
     }
 
     /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self) {
-        self.is_output_large |= self.output.len() > KEPT_MAX;
+        self.is_output_large |= self.output.len() > BUFFER_REUSE_MAX;
         while !self.output.is_empty() {
             match self.socket.write(&self.output) {
                 Ok(len) if len == self.output.len() => break,
@@ -210,7 +211,7 @@ mod tests {
 
     #[test]
     fn only_small_buffers_are_kept() {
-        for (len, is_kept) in [(KEPT_MAX, true), (KEPT_MAX + 1, false)] {
+        for (len, is_kept) in [(BUFFER_REUSE_MAX, true), (BUFFER_REUSE_MAX + 1, false)] {
             let (socket, _client, _) = socket_pair();
             let mut stream = Stream::new(socket, None);
             stream.transferred(Transferred::Read {

@@ -14,7 +14,6 @@ pub(super) struct Answered {
     pub(super) is_rejected: bool,
 }
 
-/// Bytes received and sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Traffic {
     pub(super) input: usize,

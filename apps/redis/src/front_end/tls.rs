@@ -13,7 +13,6 @@ mod implementation {
     use bytes::{BufMut as _, BytesMut};
     use rustls::ServerConnection;
 
-    /// A certificate that's reloaded when its files change.
     #[derive(Debug)]
     pub(in crate::front_end) struct Certificate(hovercraft_tls::Tls);
 
@@ -37,8 +36,8 @@ mod implementation {
     pub(in crate::front_end) struct Session(Box<ServerConnection>);
 
     impl Session {
-        /// Decrypts `bytes` into `input`, and appends any protocol messages to `output`. Returns
-        /// false if the client closed the session or broke the protocol.
+        /// Decrypts `bytes` into `input`, and appends any TLS messages to `output`. Returns whether
+        /// the session is still open.
         pub(in crate::front_end) fn open(
             &mut self,
             mut bytes: &[u8],
@@ -47,13 +46,14 @@ mod implementation {
         ) -> bool {
             let mut is_open = true;
             while is_open && !bytes.is_empty() {
-                is_open = self.open_some(&mut bytes, input).unwrap_or(false);
+                is_open = self.decrypt_chunk(&mut bytes, input).unwrap_or(false);
             }
             self.drain(output);
             is_open
         }
 
-        fn open_some(&mut self, bytes: &mut &[u8], input: &mut BytesMut) -> io::Result<bool> {
+        /// Decrypts the next chunk of `bytes`, and returns whether the session is still open.
+        fn decrypt_chunk(&mut self, bytes: &mut &[u8], input: &mut BytesMut) -> io::Result<bool> {
             self.0.read_tls(bytes)?;
             let state = self.0.process_new_packets().map_err(io::Error::other)?;
             let before = input.len();

@@ -4,6 +4,10 @@ use crate::request::{Job, Watched};
 use crate::resp::{Blob, Command};
 use crate::table::Kind;
 
+// Upper bounds on the bytes that encoding adds per watched key and per command.
+const WATCH_OVERHEAD: usize = 16;
+const COMMAND_OVERHEAD: usize = 4;
+
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     /// `None` outside `MULTI`.
@@ -28,7 +32,10 @@ impl Transaction {
             ("watch", Some(_)) => return Err("ERR WATCH inside MULTI is not allowed".into()),
             ("multi", None) => self.commands = Some(Vec::new()),
             ("watch", None) => {
-                self.reserve(command.bytes.len() + 16 * command.len(), len_max)?;
+                self.reserve(
+                    command.bytes.len() + WATCH_OVERHEAD * command.len(),
+                    len_max,
+                )?;
                 let keys = command.arguments().skip(1).map(Blob::from).collect();
                 return Ok(Some(Job::Watch(keys)));
             }
@@ -51,7 +58,7 @@ impl Transaction {
     /// Queues a command. An error also aborts the transaction.
     pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
-            self.reserve(command.bytes.len() + 4, len_max)
+            self.reserve(command.bytes.len() + COMMAND_OVERHEAD, len_max)
         } else {
             let subject = if command.kind == Kind::Setting {
                 "the configuration"
@@ -67,6 +74,7 @@ impl Transaction {
             self.fail();
             return Err(error);
         }
+
         self.commands
             .get_or_insert_default()
             .push(command.detached());
@@ -83,7 +91,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Makes the next `EXEC` abort. A no-op outside `MULTI`.
+    /// Makes the next `EXEC` abort, if we're inside `MULTI`.
     pub(super) fn fail(&mut self) {
         self.has_failed = self.is_open();
     }

@@ -5,12 +5,12 @@
 
 use std::io::{Error, ErrorKind};
 
-use super::stream::{KEPT_MAX, Stream, Transferred};
+use super::stream::{BUFFER_REUSE_MAX, Stream, Transferred};
 
 /// Smaller batches aren't worth the second system call that fetches the results.
 const SOCKETS_MIN: usize = 6;
 pub(super) const SOCKETS_MAX: usize = 64;
-/// Read buffer size per socket. Not a power of two, to avoid cache line conflicts.
+/// Read buffer per socket. Not a power of two, to avoid cache line conflicts.
 const SLOT_LEN: usize = (16 << 10) + 64;
 
 const READ: u16 = 0;
@@ -40,14 +40,11 @@ struct Completion {
     unused: i64,
 }
 
-/// A connection that may have I/O to do.
 pub(super) struct Candidate<'a> {
     pub(super) id: u64,
     pub(super) stream: &'a Stream,
-    /// Whether its command queue is empty.
     pub(super) needs_commands: bool,
 }
-
 #[derive(Debug)]
 pub(super) struct Transfers {
     context: libc::c_ulong,
@@ -72,7 +69,7 @@ impl Transfers {
             completions: Vec::new(),
         };
 
-        // A sandbox may block just this call.
+        // Check `io_getevents` too, because a sandbox may block just that call.
         // SAFETY: asking for no completions accesses no memory.
         let result = unsafe {
             libc::syscall(
@@ -90,8 +87,8 @@ impl Transfers {
         Some(transfers)
     }
 
-    /// Writes small outputs and reads idle sockets, for up to [`SOCKETS_MAX`] distinct streams. The
-    /// caller must pass the [`results`](Self::results) on to the streams.
+    /// Writes small outputs and reads idle sockets. The streams must be distinct, and must then be
+    /// given their [`results`](Self::results).
     pub(super) fn run<'a>(&mut self, candidates: impl Iterator<Item = Candidate<'a>>) {
         self.operations.clear();
         self.completions.clear();
@@ -107,7 +104,7 @@ impl Transfers {
                 0 if stream.is_readable() && needs_commands && stream.input().is_empty() => {
                     (READ, SLOT_LEN)
                 }
-                len @ 1..=KEPT_MAX => (WRITE, len),
+                len @ 1..=BUFFER_REUSE_MAX => (WRITE, len),
                 _ => continue,
             };
             let buffer = match code {
@@ -131,7 +128,7 @@ impl Transfers {
         }
     }
 
-    /// Returns the successful transfers of the last [`run`](Self::run), by connection id.
+    /// Returns the successful transfers, by connection id.
     pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
         self.completions
             .iter()
@@ -171,8 +168,8 @@ impl Transfers {
 
         let mut completions = vec![Completion::default(); accepted.max(0) as usize];
         let mut done = 0;
-        while let rest @ [_, ..] = &mut completions[done..] {
-            let len = rest.len();
+        while let pending @ [_, ..] = &mut completions[done..] {
+            let len = pending.len();
             let no_timeout = std::ptr::null::<libc::timespec>();
             // SAFETY: the call writes at most `len` completions.
             let count = unsafe {
@@ -181,7 +178,7 @@ impl Transfers {
                     self.context,
                     len,
                     len,
-                    rest.as_mut_ptr(),
+                    pending.as_mut_ptr(),
                     no_timeout,
                 )
             };

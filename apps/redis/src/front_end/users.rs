@@ -10,7 +10,6 @@ use hovercraft_config::keys::{KeySource, KeyWatch};
 use hovercraft_config::trusted;
 use r2p2_seal::{Secret, is_equal};
 
-/// How often to check password and key files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Derives the `AUTH` password for a key file. The password reveals nothing about the key.
@@ -30,7 +29,6 @@ pub fn password(key_file: &Path) -> io::Result<String> {
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A password that's reloaded when its file changes.
 #[derive(Debug)]
 struct Password {
     text: String,
@@ -40,14 +38,12 @@ struct Password {
 
 #[derive(Debug)]
 enum Source {
-    /// Derived from a key file.
     Key(PathBuf, Option<KeyWatch>),
-    /// The first line of a password file.
     Chosen(FileWatch),
 }
 
 impl Password {
-    fn of_key(file: &Path) -> io::Result<Self> {
+    fn from_key_file(file: &Path) -> io::Result<Self> {
         let watch = KeyWatch::load(&KeySource::File(file.into()))
             .map_err(io::Error::other)?
             .map(|(watch, _)| watch);
@@ -128,13 +124,12 @@ struct User {
 #[derive(Debug)]
 pub(super) struct Users {
     users: Vec<User>,
-    /// The password for Sentinel queries, which are open to anyone without one.
     sentinel: Option<Password>,
 }
 
 impl Users {
-    /// Loads a user for each key file, or just `default` if there are none. Passwords not in
-    /// `passwords` are derived from the key.
+    /// Loads a user for each key file, or just `default` if there are none. A user without an entry
+    /// in `passwords` gets a password derived from its key.
     pub(super) fn read(
         keys: &[(String, PathBuf)],
         passwords: &[(String, PathBuf)],
@@ -142,20 +137,20 @@ impl Users {
     ) -> io::Result<Self> {
         let mut users: Vec<User> = Vec::new();
         for (name, _) in keys.iter().chain(passwords) {
-            let [key_file, chosen] = [keys, passwords].map(|files| {
+            let [key_file, password_file] = [keys, passwords].map(|files| {
                 let (_, file) = files.iter().find(|(other, _)| other == name)?;
                 Some(file.as_path())
             });
-            // A mistyped name mustn't give a password the front end's own permissions.
+            // Without this check, a mistyped name would get the front end's own permissions.
             if key_file.is_none() && (name != "default" || !keys.is_empty()) {
                 return Err(io::Error::other(format!(
                     "`{name}` has a password, but no key; add --user {name}=FILE"
                 )));
             }
 
-            let password = chosen
+            let password = password_file
                 .map(Password::chosen)
-                .or_else(|| key_file.map(Password::of_key))
+                .or_else(|| key_file.map(Password::from_key_file))
                 .transpose()?;
             if users.iter().all(|user| user.name != *name) {
                 users.push(User {
@@ -198,14 +193,14 @@ impl Users {
     }
 
     pub(super) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<usize> {
-        let admits = |user: &User| {
+        let accepts_password = |user: &User| {
             user.password
                 .as_ref()
-                .is_none_or(|own| own.matches(password))
+                .is_none_or(|expected| expected.matches(password))
         };
         self.users
             .iter()
-            .position(|user| user.name.as_bytes() == name && admits(user))
+            .position(|user| user.name.as_bytes() == name && accepts_password(user))
     }
 
     pub(super) fn is_sentinel_open(&self) -> bool {
@@ -215,7 +210,7 @@ impl Users {
     pub(super) fn is_sentinel_password(&self, password: &[u8]) -> bool {
         self.sentinel
             .as_ref()
-            .is_some_and(|own| own.matches(password))
+            .is_some_and(|expected| expected.matches(password))
     }
 
     pub(super) fn reload_files(&mut self, now: Instant) {

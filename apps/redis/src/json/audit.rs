@@ -13,7 +13,6 @@ use crate::resp::Command;
 
 const REDACTED: &str = "(redacted)";
 
-/// Returns an array with an object per connection, or one object for a piece or an import step.
 pub(super) fn request(request: &Bytes) -> Option<Value> {
     match &request[..] {
         [PIECE, piece @ ..] => {
@@ -36,7 +35,6 @@ pub(super) fn request(request: &Bytes) -> Option<Value> {
     }
 }
 
-/// Returns an array with an object per answered connection.
 pub(super) fn reply(reply: &[u8]) -> Option<Value> {
     // Only the last piece of a large write has a reply.
     if reply.is_empty() {
@@ -53,9 +51,10 @@ pub(super) fn reply(reply: &[u8]) -> Option<Value> {
     Some(answers.into())
 }
 
+/// Formats one connection's share of a request.
 fn part(part: &Part) -> Value {
     let commands: Value = part.job.commands().iter().map(command).collect();
-    let mut shown = match &part.job {
+    let mut object = match &part.job {
         Job::Commands(_) => json!({ "db": part.mode.db, "commands": commands }),
         Job::Transaction(_, watched) => {
             let watched: Value = watched
@@ -77,14 +76,14 @@ fn part(part: &Part) -> Value {
         Job::Collect => json!({ "internal": "collect" }),
         Job::Report(..) => json!({ "internal": "report" }),
     };
-    shown["connection"] = part.connection.into();
-    shown
+    object["connection"] = part.connection.into();
+    object
 }
 
 fn command(command: &Command) -> Value {
     let mut words: Vec<Value> = command.arguments().map(value::string).collect();
-    // `AUTH`, `HELLO`, `ACL` and `MIGRATE` never leave the front end, so `CONFIG SET` is the only
-    // way for a password to reach the log.
+    // `CONFIG SET` is the only way for a password to reach the log, because `AUTH`, `HELLO`, `ACL`
+    // and `MIGRATE` never leave the front end.
     if command.name == "config|set" {
         for pair in words[2..].chunks_exact_mut(2) {
             let name = pair[0].as_str().unwrap_or_default().to_ascii_lowercase();

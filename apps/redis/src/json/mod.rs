@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::notice::{MAGIC, Notice};
-use crate::request::{DATABASES, Job, Mode, OWN, Part, Request, Route};
+use crate::request::{DATABASES, Job, Mode, PROBE_CONNECTION, Part, Request, Route};
 use crate::resp::{Command, Pipeline, inline, write};
 use crate::table::Kind;
 
-/// The connection id for commands sent without a front end. Ids are scoped to a session.
-const CONNECTION: u64 = OWN + 1;
+/// Used for commands sent without a front end. Connection ids are scoped to a session.
+const CONNECTION: u64 = PROBE_CONNECTION + 1;
 
 /// The JSON form of the Redis service.
 ///
@@ -98,6 +98,7 @@ impl JsonForm for Json {
     }
 }
 
+/// Parses a line or an array of words into a command that can run without a connection.
 fn parse_command(command: &Value) -> Result<Command, String> {
     let words = match command {
         Value::String(line) => inline::split(line.as_bytes()).ok_or("its quotes are unbalanced")?,

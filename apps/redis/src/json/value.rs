@@ -9,12 +9,10 @@ use crate::resp::read;
 /// Scripts can nest a reply deeply enough to overflow the stack.
 const DEPTH_MAX: usize = 100;
 
-/// Converts to a JSON string, or to `{"hex": …}` if not UTF-8.
 pub(super) fn string(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| hex(bytes), Value::from)
 }
 
-/// The inverse of [`string`]. Also accepts numbers.
 pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
     let bytes = match value {
         Value::String(text) => Some(text.clone().into_bytes()),

@@ -15,7 +15,7 @@ use hovercraft_runtime::storage::{Safety, files};
 
 use crate::service::skip_to_rdb;
 
-/// Can be generous, because the admin client detects an unresponsive node within seconds.
+/// Generous, because the admin client itself detects an unresponsive node within seconds.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// An RDB file with all databases and functions as of one log index.
@@ -47,11 +47,11 @@ impl Export {
         let mut snapshot_store =
             FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(storage_error)?;
 
-        let in_bytes =
+        let report_bytes =
             |copied, total| progress(copied * CHUNK_LEN as u64, total * CHUNK_LEN as u64);
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
         let copied = operator
-            .backup(None, &mut snapshot_store, TIMEOUT, in_bytes)
+            .backup(None, &mut snapshot_store, TIMEOUT, report_bytes)
             .map_err(|error| match error {
                 BackupError::Storage(error) => storage_error(error),
                 BackupError::NoLeader(why) => {
@@ -71,7 +71,7 @@ impl Export {
             )));
         }
 
-        let mut open = || {
+        let mut open_rdb = || {
             let opened = snapshot_store
                 .open(copied.info.id)
                 .map_err(storage_error)?
@@ -80,11 +80,11 @@ impl Export {
             skip_to_rdb(&mut file).map(|()| file)
         };
         // `SYNC` has to announce the file's length, which the snapshot doesn't record.
-        let size = io::copy(&mut open()?, &mut io::sink())?;
+        let size = io::copy(&mut open_rdb()?, &mut io::sink())?;
         Ok(Self {
             index: copied.info.index,
             size,
-            file: Box::new(open()?),
+            file: Box::new(open_rdb()?),
         })
     }
 
@@ -114,20 +114,19 @@ struct ServicePart<R> {
 }
 
 impl<R: Read> ServicePart<R> {
-    /// The supported snapshot format.
     const VERSION: u16 = 7;
 
     fn new(mut snapshot: R) -> io::Result<Self> {
-        if u16::from_be_bytes(array(&mut snapshot)?) != Self::VERSION {
+        if u16::from_be_bytes(read_array(&mut snapshot)?) != Self::VERSION {
             return Err(io::Error::other(
                 "the snapshot was written by another service or build",
             ));
         }
 
         // Skip the applied index, the state hash and its flag, and then the sections.
-        array::<17>(&mut snapshot)?;
-        while u16::from_be_bytes(array(&mut snapshot)?) != 0 {
-            let len = u64::from_be_bytes(array(&mut snapshot)?);
+        read_array::<17>(&mut snapshot)?;
+        while u16::from_be_bytes(read_array(&mut snapshot)?) != 0 {
+            let len = u64::from_be_bytes(read_array(&mut snapshot)?);
             io::copy(&mut snapshot.by_ref().take(len), &mut io::sink())?;
         }
 
@@ -141,7 +140,7 @@ impl<R: Read> ServicePart<R> {
 impl<R: Read> Read for ServicePart<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.block.limit() == 0 && !self.has_ended {
-            let len = u32::from_be_bytes(array(self.block.get_mut())?);
+            let len = u32::from_be_bytes(read_array(self.block.get_mut())?);
             self.block.set_limit(len.into());
             self.has_ended = len == 0;
         }
@@ -152,7 +151,7 @@ impl<R: Read> Read for ServicePart<R> {
     }
 }
 
-fn array<const LEN: usize>(reader: &mut impl Read) -> io::Result<[u8; LEN]> {
+fn read_array<const LEN: usize>(reader: &mut impl Read) -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     reader.read_exact(&mut bytes)?;
     Ok(bytes)

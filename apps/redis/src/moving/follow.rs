@@ -23,7 +23,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Limits the samples that the copy hasn't reached. Beyond it, we overwrite the newest.
 const SAMPLES_MAX: usize = 4096;
 const REPLICAS_MAX: usize = 64;
-/// Size of the delimiter after an RDB file of unknown length.
 const MARK_LEN: usize = 40;
 
 struct Sample {
@@ -35,8 +34,9 @@ pub(super) struct Follower<'a> {
     session: &'a mut Session,
     source: &'a Source,
     observer: &'a mut dyn Observer,
-    /// Whether both sides have answered. Until then we don't retry, as an address may be wrong.
-    has_begun: bool,
+    /// Whether both sides have answered. Until then we don't retry, because an address may be
+    /// wrong.
+    has_connected: bool,
     is_finishing: bool,
     /// Addresses of every replica that the source has had.
     replicas: BTreeSet<String>,
@@ -52,20 +52,21 @@ impl<'a> Follower<'a> {
             session,
             source,
             observer,
-            has_begun: false,
+            has_connected: false,
             is_finishing: false,
             replicas: BTreeSet::new(),
         }
     }
 
-    /// Follows the source until interrupted, and then catches up with it.
+    /// Follows the source until interrupted and then catches up with it, reconnecting after
+    /// failures.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
-            match self
+            let result = self
                 .synchronize()
-                .and_then(|(link, position)| self.stream(link, position))
-            {
-                Err(Error::Unavailable(why)) if self.has_begun && !self.is_finishing => {
+                .and_then(|(link, position)| self.stream(link, position));
+            match result {
+                Err(Error::Unavailable(why)) if self.has_connected && !self.is_finishing => {
                     self.observer.report(Progress::Retrying(why));
                 }
                 result => return result,
@@ -79,7 +80,8 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Once there's a copy, the first interrupt finishes the import. Any other one aborts it.
+    /// Handles an interrupt from the user. Once there's a copy, the first one finishes the import,
+    /// and any other aborts it.
     fn check_interrupt(&mut self) -> Result<(), Error> {
         if !self.observer.take_interrupt() {
             return Ok(());
@@ -97,22 +99,24 @@ impl<'a> Follower<'a> {
         self.check_interrupt()
     }
 
-    /// Returns the source's current position, and records its replicas.
     fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
         let sample = connection.sample(&mut || self.idle())?;
-        let new: Vec<_> = connection
+        let new_replicas: Vec<_> = connection
             .replicas()
             .difference(&self.replicas)
             .cloned()
             .collect();
-        self.replicas
-            .extend(new.into_iter().take(REPLICAS_MAX - self.replicas.len()));
+        self.replicas.extend(
+            new_replicas
+                .into_iter()
+                .take(REPLICAS_MAX - self.replicas.len()),
+        );
         Ok(sample)
     }
 
-    /// Fails if a former replica has been promoted. Unreachable ones count as dead.
-    fn expect_no_failover(&mut self, present: &BTreeSet<String>) -> Result<(), Error> {
-        for address in &self.replicas - present {
+    /// Fails if a former replica of the source has been promoted. Unreachable ones count as dead.
+    fn expect_no_failover(&mut self, current_replicas: &BTreeSet<String>) -> Result<(), Error> {
+        for address in &self.replicas - current_replicas {
             let former = Source {
                 address,
                 ..self.source.clone()
@@ -138,23 +142,23 @@ impl<'a> Follower<'a> {
     /// connection and the cluster's position in its stream.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
-        let before = self.sample(&mut link)?;
+        let initial = self.sample(&mut link)?;
         link.ask(
             &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"],
             &mut || self.idle(),
         )?;
 
-        let is_retry = self.has_begun;
+        let is_retry = self.has_connected;
         let step = if is_retry {
             Step::Resume
         } else {
             Step::Begin { follows: true }
         };
         let copy = self.session.step(step)?;
-        self.has_begun = true;
+        self.has_connected = true;
         self.observer.report(Progress::Waiting);
 
-        let (history, next) = match &copy {
+        let (history, next_offset) = match &copy {
             Some(copy) => (
                 copy.history.as_str(),
                 copy.offset.saturating_add(1).to_string(),
@@ -162,7 +166,7 @@ impl<'a> Follower<'a> {
             None => ("?", "-1".to_owned()),
         };
         let reply = link.ask(
-            &[b"PSYNC", history.as_bytes(), next.as_bytes()],
+            &[b"PSYNC", history.as_bytes(), next_offset.as_bytes()],
             &mut || self.idle(),
         )?;
 
@@ -183,9 +187,10 @@ impl<'a> Follower<'a> {
             }
             (&["+FULLRESYNC", history, offset], _) => {
                 let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
-                // The source may reuse a file that it started earlier for another replica.
-                let micros = if before.offset <= offset {
-                    before.micros
+                // If the source reuses a file that it started earlier for another replica, our
+                // sample's time is too late.
+                let micros = if initial.offset <= offset {
+                    initial.micros
                 } else {
                     0
                 };
@@ -207,20 +212,23 @@ impl<'a> Follower<'a> {
         Ok((link, position))
     }
 
-    /// Uploads the source's RDB file to the cluster.
     fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
         let header = link.line(&mut || self.idle())?;
         let piece_len = self.session.piece_len();
         let mut sent = 0;
 
+        // Without a known length, the file ends in a random delimiter.
         if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes)
             && mark.len() == MARK_LEN
         {
             // The source sends nothing after the mark until our first acknowledgement.
             let is_enough =
                 |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
-            while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN
-            {
+            loop {
+                let len = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN;
+                if len == 0 {
+                    break;
+                }
                 let piece = link.take(len.min(piece_len));
                 self.session.upload(&mut sent, None, piece, self.observer)?;
             }
@@ -241,13 +249,12 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Forwards the replication stream. After an interrupt, returns once the cluster has caught up.
+    /// After an interrupt, returns once the cluster has caught up.
     fn stream(&mut self, mut link: Connection, mut position: Position) -> Result<(), Error> {
         let mut probe = Connection::open(self.source, &mut || self.idle())?;
-        // Samples that the cluster hasn't reached yet.
-        let mut ahead = VecDeque::<Sample>::new();
-        let mut next_sample = Instant::ZERO;
-        let mut goal = None;
+        let mut pending_samples = VecDeque::<Sample>::new();
+        let mut next_sample_at = Instant::ZERO;
+        let mut final_offset = None;
 
         loop {
             // This also answers the `REPLCONF GETACK` that the source sends for `WAIT`.
@@ -256,54 +263,60 @@ impl<'a> Follower<'a> {
                 b"ACK",
                 position.offset.to_string().as_bytes(),
             ]))?;
-            if goal.is_some_and(|goal| position.offset >= goal) {
+            if final_offset.is_some_and(|offset| position.offset >= offset) {
                 return self.expect_no_failover(probe.replicas());
             }
 
             self.check_interrupt()?;
-            let sets_goal = self.is_finishing && goal.is_none();
-            if sets_goal || self.session.now() >= next_sample {
+            let needs_final_offset = self.is_finishing && final_offset.is_none();
+            if needs_final_offset || self.session.now() >= next_sample_at {
                 let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
                     return Err(link.lost("its replication id has changed"));
                 }
-                if sets_goal {
-                    goal = Some(sample.offset);
+                if needs_final_offset {
+                    final_offset = Some(sample.offset);
                 }
-                next_sample = self.session.now() + TICK;
-                ahead.truncate(SAMPLES_MAX - 1);
-                ahead.push_back(Sample {
+                next_sample_at = self.session.now() + TICK;
+                pending_samples.truncate(SAMPLES_MAX - 1);
+                pending_samples.push_back(Sample {
                     taken_at: self.session.now(),
                     position: sample,
                 });
             }
-            if ahead
+
+            let is_caught_up = pending_samples
                 .back()
-                .is_none_or(|newest| newest.position.offset <= position.offset)
-            {
+                .is_none_or(|newest| newest.position.offset <= position.offset);
+            if is_caught_up {
                 link.reset_silence();
             }
 
             let bytes = link.next_bytes(self.session.piece_len())?;
             position.offset = position.offset.saturating_add(bytes.len() as u64);
-            while let Some(oldest) = ahead.front()
+            // The copy's clock advances to the newest sample that the stream has reached.
+            while let Some(oldest) = pending_samples.front()
                 && oldest.position.offset <= position.offset
             {
                 position.micros = oldest.position.micros;
-                ahead.pop_front();
+                pending_samples.pop_front();
             }
 
             self.session.step(Step::Stream {
                 bytes: Blob(bytes),
                 end: position.clone(),
             })?;
-            let bytes = ahead.back().map_or(0, |newest| {
-                newest.position.offset.saturating_sub(position.offset)
-            });
-            let delay = ahead.front().map_or(Duration::ZERO, |oldest| {
-                self.session.now().since(oldest.taken_at)
-            });
-            self.observer.report(Progress::Following { bytes, delay });
+            self.report_lag(&pending_samples, position.offset);
         }
+    }
+
+    fn report_lag(&mut self, pending_samples: &VecDeque<Sample>, offset: u64) {
+        let bytes = pending_samples
+            .back()
+            .map_or(0, |newest| newest.position.offset.saturating_sub(offset));
+        let delay = pending_samples.front().map_or(Duration::ZERO, |oldest| {
+            self.session.now().since(oldest.taken_at)
+        });
+        self.observer.report(Progress::Following { bytes, delay });
     }
 }

@@ -19,10 +19,10 @@ use crate::resp::Blob;
 /// Silence after which the nodes discard an upload.
 const SESSION_EXPIRY: Duration = Duration::from_secs(10);
 /// How long a step waits while no leader is reachable.
-const LOST_MAX: Duration = Duration::from_secs(30);
-/// How long it waits otherwise. Redis needs minutes to load a large file.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a step waits otherwise. Redis needs minutes to load a large file.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Longest gap between calls to a `waiting` callback.
+/// Longest gap between calls to an `on_wait` callback.
 pub(super) const TICK: Duration = Duration::from_secs(1);
 
 /// Closed on drop, which discards an unfinished upload.
@@ -58,7 +58,6 @@ impl Session {
         self.has_copy
     }
 
-    /// Returns the bytes of imported data that fit in a request.
     pub(super) fn piece_len(&self) -> usize {
         self.piece_len
     }
@@ -74,11 +73,11 @@ impl Session {
         Ok(())
     }
 
-    /// Uploads `piece` at offset `sent`, and advances `sent`. `len` is the size of the whole file.
+    /// Uploads `piece` at offset `sent`, and advances `sent`.
     pub(super) fn upload(
         &mut self,
         sent: &mut u64,
-        len: Option<u64>,
+        file_len: Option<u64>,
         piece: Vec<u8>,
         observer: &mut dyn Observer,
     ) -> Result<(), Error> {
@@ -89,7 +88,10 @@ impl Session {
             bytes: Blob(piece),
         })?;
 
-        observer.report(Progress::Uploading { sent: *sent, len });
+        observer.report(Progress::Uploading {
+            sent: *sent,
+            len: file_len,
+        });
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
@@ -101,31 +103,31 @@ impl Session {
         &mut self,
         position: Option<Position>,
         observer: &mut dyn Observer,
-        waiting: &mut dyn FnMut(),
+        on_wait: &mut dyn FnMut(),
     ) -> Result<u64, Error> {
         observer.report(Progress::Checking);
-        let reply = self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?;
+        let reply = self.call(Class::Read, &encode(&(CHECK, self.token)), on_wait)?;
         let keys = decode(&reply).map_err(|_| unreadable())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
 
         observer.report(Progress::Loading { keys });
-        self.step_while(Step::Load(position), waiting)?;
+        self.step_with_callback(Step::Load(position), on_wait)?;
         Ok(keys)
     }
 
     /// Executes a step, and returns the position of the cluster's copy if it has one.
     pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
-        self.step_while(step, &mut || {})
+        self.step_with_callback(step, &mut || {})
     }
 
-    fn step_while(
+    fn step_with_callback(
         &mut self,
         step: Step,
-        waiting: &mut dyn FnMut(),
+        on_wait: &mut dyn FnMut(),
     ) -> Result<Option<Position>, Error> {
-        let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), waiting)?;
+        let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), on_wait)?;
         let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
         let (_, payload) = notices
             .find(|(notice, _)| matches!(notice, Notice::Done { .. }))
@@ -140,14 +142,14 @@ impl Session {
         &mut self,
         class: Class,
         request: &Bytes,
-        waiting: &mut dyn FnMut(),
+        on_wait: &mut dyn FnMut(),
     ) -> Result<Bytes, Error> {
         let ticket = self
             .client
             .submit_as(class, request)
             .map_err(|error| Error::Failed(error.to_string()))?;
 
-        let mut reached_at = self.now();
+        let mut last_reachable_at = self.now();
         let result = loop {
             let completed = self.client.wait(TICK).map_err(socket_failed)?;
             if let Some(completion) = completed
@@ -157,10 +159,10 @@ impl Session {
                 break completion.result;
             }
 
-            waiting();
+            on_wait();
             if self.client.last_error() == LastError::NoReply {
-                reached_at = self.now();
-            } else if self.now().since(reached_at) >= LOST_MAX {
+                last_reachable_at = self.now();
+            } else if self.now().since(last_reachable_at) >= UNREACHABLE_TIMEOUT {
                 self.client.cancel(ticket);
             }
         };

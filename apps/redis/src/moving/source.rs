@@ -13,13 +13,10 @@ use super::step::Position;
 use crate::request::PIECE_LEN;
 use crate::resp::{read, write};
 
-/// Read timeout.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// How long the source may be silent while we expect data, like `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Connect and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Size limit for a line or string in a reply.
 const REPLY_MAX: usize = 1 << 20;
 
 /// A running Redis or Valkey.
@@ -41,9 +38,8 @@ pub(super) struct Connection {
     socket: TcpStream,
     input: Vec<u8>,
     clock: Clock,
-    /// When data last arrived, or was last not expected.
-    heard_at: Instant,
-    /// The source's replicas as of the last sample.
+    /// When data last arrived, or when we last expected none.
+    last_heard_at: Instant,
     replicas: BTreeSet<String>,
 }
 
@@ -59,7 +55,7 @@ impl Connection {
             socket,
             input: Vec::new(),
             clock,
-            heard_at: clock.now(),
+            last_heard_at: clock.now(),
             replicas: BTreeSet::new(),
         };
 
@@ -104,18 +100,17 @@ impl Connection {
         })
     }
 
-    /// Queries the source's time and replication offset.
     pub(super) fn sample(&mut self, idle: Idle<'_>) -> Result<Position, Error> {
-        // Read the time first, so that every command after the offset is later.
+        // Read the time first, so that it's a lower bound for every command after the offset.
         self.ask(&[b"TIME"], idle)?;
-        let mut number = || {
+        let mut read_number = || {
             self.line(idle)?;
             let line = self.line(idle)?;
             line.parse::<u64>().map_err(|_| self.unexpected(&line))
         };
-        let micros = number()?
+        let micros = read_number()?
             .saturating_mul(1_000_000)
-            .saturating_add(number()?);
+            .saturating_add(read_number()?);
 
         let info = self.info(idle)?;
         self.replicas = String::from_utf8_lossy(&info)
@@ -162,7 +157,7 @@ impl Connection {
         Ok(self.take(len))
     }
 
-    /// Returns the next line, skipping the empty ones that a busy master sends as keep-alives.
+    /// Skips the empty lines that a busy master sends as keep-alives.
     pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
         loop {
             self.await_input(
@@ -177,7 +172,6 @@ impl Connection {
         }
     }
 
-    /// Reads until the buffered input satisfies `is_enough`.
     pub(super) fn await_input(
         &mut self,
         is_enough: impl Fn(&[u8]) -> bool,
@@ -191,7 +185,7 @@ impl Connection {
         Ok(&self.input)
     }
 
-    /// Returns up to `len` bytes, waiting at most [`TICK`] if none are buffered.
+    /// Waits at most [`TICK`] if no bytes are buffered.
     pub(super) fn next_bytes(&mut self, len: usize) -> Result<Vec<u8>, Error> {
         if self.input.is_empty() {
             self.fill()?;
@@ -199,18 +193,16 @@ impl Connection {
         Ok(self.take(len))
     }
 
-    /// Removes up to `len` buffered bytes.
     pub(super) fn take(&mut self, len: usize) -> Vec<u8> {
         let rest = self.input.split_off(len.min(self.input.len()));
         std::mem::replace(&mut self.input, rest)
     }
 
-    /// Restarts the silence timeout, for when no data was expected.
     pub(super) fn reset_silence(&mut self) {
-        self.heard_at = self.clock.now();
+        self.last_heard_at = self.clock.now();
     }
 
-    /// Reads once, and returns whether any data arrived.
+    /// Returns whether any data arrived.
     fn fill(&mut self) -> Result<bool, Error> {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);
@@ -221,7 +213,7 @@ impl Connection {
         match read {
             Ok(0) => Err(self.lost("it has closed the connection")),
             Ok(_) => {
-                self.heard_at = self.clock.now();
+                self.last_heard_at = self.clock.now();
                 Ok(true)
             }
             Err(error)
@@ -229,7 +221,7 @@ impl Connection {
             {
                 Err(self.lost(error))
             }
-            Err(_) if self.clock.now().since(self.heard_at) >= SILENCE_MAX => {
+            Err(_) if self.clock.now().since(self.last_heard_at) >= SILENCE_MAX => {
                 Err(self.lost(format_args!("it has sent nothing for {SILENCE_MAX:?}")))
             }
             Err(_) => Ok(false),

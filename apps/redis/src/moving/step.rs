@@ -38,7 +38,6 @@ pub(crate) enum Step {
 /// A position in the source's replication stream.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Position {
-    /// The source's replication id.
     pub(crate) history: String,
     /// As in `master_repl_offset`.
     pub(crate) offset: u64,

@@ -27,7 +27,8 @@ impl Command {
             name: "",
             kind: Kind::Read,
         };
-        let show = |word: &[u8]| String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned();
+        let excerpt =
+            |word: &[u8]| String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned();
         let (first, second) = {
             let mut arguments = command.arguments();
             (arguments.next().unwrap_or_default(), arguments.next())
@@ -38,11 +39,11 @@ impl Command {
                 .arguments()
                 .skip(1)
                 .take(8)
-                .map(|word| format!("'{}' ", show(word)))
+                .map(|word| format!("'{}' ", excerpt(word)))
                 .collect();
             return Err(format!(
                 "ERR unknown command '{}', with args beginning with: {rest}",
-                show(first)
+                excerpt(first)
             ));
         };
         if !spec.accepts(command.len()) {
@@ -53,7 +54,7 @@ impl Command {
 
         let kind = match (kind, name) {
             (Kind::Container, _) => {
-                let second = show(second.unwrap_or_default());
+                let second = excerpt(second.unwrap_or_default());
                 return Err(format!(
                     "ERR unknown subcommand '{second}'. Try {} HELP.",
                     name.to_uppercase()
@@ -95,7 +96,7 @@ impl Command {
         }
     }
 
-    /// Builds one of our own commands. Panics if the table rejects it.
+    /// Panics if the table rejects the command.
     pub(crate) fn of(arguments: &[&[u8]]) -> Self {
         Self::new(write::array(arguments).into()).expect("the command is in the table")
     }
@@ -109,12 +110,11 @@ impl Command {
         read::strings(&self.bytes)
     }
 
-    /// Returns an empty slice if there's no such argument.
     pub(crate) fn argument(&self, index: usize) -> &[u8] {
         self.arguments().nth(index).unwrap_or_default()
     }
 
-    /// Whether `keyword` appears at or after position `from`.
+    /// Searches the arguments at and after `from`.
     pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
         self.arguments()
             .skip(from)
@@ -122,12 +122,12 @@ impl Command {
     }
 
     /// Whether the front end patches its own values into the reply.
-    pub(crate) fn is_amended(&self) -> bool {
+    pub(crate) fn needs_patching(&self) -> bool {
         matches!(self.name, "info" | "config|get")
     }
 
-    /// Whether an error reply may echo a line break from the arguments. Lua commands can do that
-    /// and data commands can't. Server commands are included as a precaution.
+    /// Whether an error reply may echo a line break from the arguments, and so look like several
+    /// replies. Lua commands can do that, and we include server commands as a precaution.
     pub(crate) fn may_split_error(&self) -> bool {
         match self.kind {
             Kind::Script | Kind::Process => true,

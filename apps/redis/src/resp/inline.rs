@@ -36,13 +36,15 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
 
 /// Unescapes up to the closing quote into `word`, and returns what follows it.
 fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
+    let hex_digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     loop {
         let (byte, len) = match (quote, text) {
             (_, []) => return None,
             (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
-            (b'"', &[b'\\', b'x', high, low, ..]) if digit(high).and(digit(low)).is_some() => {
-                (digit(high)? << 4 | digit(low)?, 4)
+            (b'"', &[b'\\', b'x', high, low, ..])
+                if hex_digit(high).and(hex_digit(low)).is_some() =>
+            {
+                (hex_digit(high)? << 4 | hex_digit(low)?, 4)
             }
             (b'"', [b'\\', b'n', ..]) => (b'\n', 2),
             (b'"', [b'\\', b'r', ..]) => (b'\r', 2),

@@ -7,8 +7,8 @@ use super::{inline, read, write};
 
 const LINE_MAX: usize = 64 << 10;
 
-/// Redis doesn't check line endings, but Valkey does, and would close the connection that all of a
-/// node's clients share.
+/// Valkey checks line endings, unlike Redis, and would close the connection that all of a node's
+/// clients share.
 const BAD_LINE_END: &str = "invalid CRLF in request";
 
 /// Remembers its progress through an incomplete command, so that input is only examined once.
@@ -97,11 +97,11 @@ fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
         [b'$' | b'*', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(4)),
         [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(5)),
-        _ => any_line(input, name),
+        _ => line_len_slow(input, name),
     }
 }
 
-fn any_line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
+fn line_len_slow(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     let Some(end) = find(input, b'\r', name, LINE_MAX)? else {
         return Ok(None);
     };
@@ -112,9 +112,14 @@ fn any_line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     }
 }
 
-fn find(input: &[u8], end: u8, name: &str, len_max: usize) -> Result<Option<usize>, String> {
+/// Returns the offset of the first `delimiter`, or fails if it isn't within the limit on lines.
+fn find(input: &[u8], delimiter: u8, name: &str, len_max: usize) -> Result<Option<usize>, String> {
     let len_max = len_max.min(LINE_MAX);
-    match input.iter().take(len_max).position(|byte| *byte == end) {
+    match input
+        .iter()
+        .take(len_max)
+        .position(|byte| *byte == delimiter)
+    {
         None if input.len() >= len_max => Err(format!("too big {name}")),
         found => Ok(found),
     }

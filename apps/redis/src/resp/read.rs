@@ -27,11 +27,11 @@ pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
             _,
             ref rest @ ..,
         ] => Some(((10 * (tens - b'0') + (ones - b'0')).into(), rest)),
-        _ => any_header(value),
+        _ => header_slow(value),
     }
 }
 
-fn any_header(value: &[u8]) -> Option<(i64, &[u8])> {
+fn header_slow(value: &[u8]) -> Option<(i64, &[u8])> {
     let end = value.iter().position(|byte| *byte == b'\r')?;
     Some((number(value.get(1..end)?)?, value.get(end + 2..)?))
 }
@@ -59,7 +59,6 @@ pub(crate) fn is_null(value: &[u8]) -> bool {
     matches!(value, b"_\r\n" | b"*-1\r\n" | b"$-1\r\n")
 }
 
-/// Looks up a field in an `INFO` reply.
 pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     str::from_utf8(info)
         .ok()?
@@ -67,28 +66,26 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Appends one reply to `reply`, or skips it and returns false if it exceeds `len_max` bytes.
-///
-/// # Errors
-/// Returns `InvalidData` if the reply is malformed or incomplete.
+/// Appends one reply to `reply`, or skips it and returns false if it exceeds `len_max` bytes. A
+/// malformed or incomplete reply is `InvalidData`.
 pub(crate) fn reply(
     reader: &mut impl BufRead,
     reply: &mut Vec<u8>,
     len_max: usize,
 ) -> io::Result<bool> {
     let malformed = || Err(io::ErrorKind::InvalidData.into());
-    let before = reply.len();
+    let reply_start = reply.len();
     let mut fits = true;
-    let mut missing = 1_usize;
-    let len_max = len_max.saturating_add(before);
+    let mut values_left = 1_usize;
+    let len_max = len_max.saturating_add(reply_start);
 
-    while missing > 0 {
-        let start = reply.len();
+    while values_left > 0 {
+        let line_start = reply.len();
         reader.read_until(b'\n', reply)?;
-        let line @ [tag, text @ .., b'\r', b'\n'] = &reply[start..] else {
+        let line @ [tag, text @ .., b'\r', b'\n'] = &reply[line_start..] else {
             return malformed();
         };
-        missing -= 1;
+        values_left -= 1;
 
         let count = if b"+-:_#,(".contains(tag) {
             None
@@ -101,23 +98,23 @@ pub(crate) fn reply(
         match (tag, count) {
             (b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(', _) if !text.contains(&b'\r') => {}
             (b'*' | b'$', None) if text == b"-1" => {}
-            (b'*' | b'~' | b'>', Some(count)) => missing += count,
-            (b'%', Some(count)) => missing += 2 * count,
+            (b'*' | b'~' | b'>', Some(count)) => values_left += count,
+            (b'%', Some(count)) => values_left += 2 * count,
             // Attributes precede the value that they describe.
-            (b'|', Some(count)) => missing += 2 * count + 1,
+            (b'|', Some(count)) => values_left += 2 * count + 1,
             (b'$' | b'=' | b'!', Some(len)) => {
                 fits &= reply.len() + len <= len_max;
-                let mut left = len + 2;
-                while left > 0 {
+                let mut bytes_left = len + 2;
+                while bytes_left > 0 {
                     let buffered @ [_, ..] = reader.fill_buf()? else {
                         return malformed();
                     };
-                    let consumed = buffered.len().min(left);
+                    let consumed = buffered.len().min(bytes_left);
                     if fits {
                         reply.extend_from_slice(&buffered[..consumed]);
                     }
                     reader.consume(consumed);
-                    left -= consumed;
+                    bytes_left -= consumed;
                 }
                 if fits && !reply.ends_with(b"\r\n") {
                     return malformed();
@@ -128,7 +125,7 @@ pub(crate) fn reply(
 
         fits &= reply.len() <= len_max;
         if !fits {
-            reply.truncate(before);
+            reply.truncate(reply_start);
         }
     }
     Ok(fits)

@@ -20,7 +20,6 @@ pub(crate) fn bulk(string: &[u8]) -> Vec<u8> {
     [format!("${}\r\n", string.len()).as_bytes(), string, b"\r\n"].concat()
 }
 
-/// Encodes text as a verbatim string, or as a bulk string in RESP2.
 pub(crate) fn verbatim(text: &str, resp3: bool) -> Vec<u8> {
     if resp3 {
         format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes()
@@ -37,12 +36,11 @@ pub(crate) fn null_array(resp3: bool) -> Vec<u8> {
     if resp3 { "_\r\n" } else { "*-1\r\n" }.into()
 }
 
-/// Returns the first byte of a pushed message.
 pub(crate) fn push_tag(resp3: bool) -> u8 {
     if resp3 { b'>' } else { b'*' }
 }
 
-/// Encodes a map of already encoded values. RESP2 uses a flat array.
+/// The values must already be encoded. RESP2 uses a flat array.
 pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
     let head = if resp3 {
         format!("%{}\r\n", fields.len())
@@ -55,7 +53,6 @@ pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
     head.bytes().chain(pairs).collect()
 }
 
-/// Encodes an array of strings, such as a command.
 pub(crate) fn array(strings: &[&[u8]]) -> Vec<u8> {
     use std::io::Write as _;
 

@@ -5,18 +5,18 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use super::marks::{INNER, OUT_OF_STEP, OUTER, Reader};
+use super::marks::{INNER, MALFORMED_REPLY, OUTER, Reader};
 use crate::event::Event;
 use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
 use crate::table::Kind;
 
-/// A write whose reply doesn't fit is deferred to a later entry if earlier replies took more than
+/// A write whose reply doesn't fit is deferred to a later entry if the replies before it exceed
 /// this many bytes, and rejected otherwise.
-const CROWDED: usize = 1 << 20;
+const DEFER_THRESHOLD: usize = 1 << 20;
 
 /// Replies up to this size are kept even when the budget is spent.
-const SHORT: usize = 1024;
+const SHORT_REPLY_MAX: usize = 1024;
 
 /// A run of commands followed by a [mark](super::marks), which doesn't count as a position.
 #[derive(Clone, Copy, Debug)]
@@ -28,16 +28,16 @@ struct Segment {
     has_inner_marks: bool,
 }
 
-/// Commands, along with everything their execution depends on. Every batch starts and ends in
+/// Commands, along with everything that their execution depends on. Every batch starts and ends in
 /// database 0 and RESP2, so writes can be replayed without the reads between them.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(super) bytes: Vec<u8>,
     pub(super) is_write: bool,
     pub(super) micros: u64,
-    /// Number of commands, and so the position of the next one.
+    /// Number of commands, and so the *position* of the next one.
     pub(crate) len: usize,
-    /// Position of the first command deferred to a later log entry, or `usize::MAX`.
+    /// The first command deferred to a later log entry, or `usize::MAX`.
     cut: usize,
     segments: Vec<Segment>,
     /// The selected database, or `None` if a transaction may have changed it.
@@ -107,8 +107,8 @@ impl Batch {
         }
     }
 
-    /// Makes scripts see the memory limit as reached, or not. Real usage differs between replicas,
-    /// so `maxmemory` is either one byte or unlimited.
+    /// Makes scripts see the memory limit as reached or not. Real usage differs between replicas,
+    /// so we set `maxmemory` to one byte or to unlimited.
     fn limit_memory(&mut self, is_reached: bool) {
         if self.is_out_of_memory == is_reached {
             return;
@@ -117,8 +117,8 @@ impl Batch {
 
         let limit = if is_reached { b"1" } else { b"0" };
         self.push(&[b"config", b"set", b"maxmemory", limit]);
-        // The first command ever over the limit reads the clock, which would count as script work
-        // on only some replicas.
+        // The first command over the limit reads the clock. That must be ours, or it would count as
+        // script work on only some replicas.
         self.push(&[b"ping"]);
     }
 
@@ -180,29 +180,30 @@ impl Batch {
         all.filter(|command| command != OUTER.command()).collect()
     }
 
-    /// Rebuilds the batch from its [`split`](Self::split) commands, replacing those from `from` on
+    /// Rebuilds the batch from its [`split`](Self::split) commands, replacing those from `start` on
     /// with `refusal`.
-    fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
+    fn reject_from(&mut self, start: usize, mut commands: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
         let resets = [
             write::array(&[b"hello", b"2"]),
             write::array(&[b"config", b"set", b"maxmemory", b"0"]),
         ];
         let refusal = Bytes::from(write::array(&[refusal]));
-        for command in &mut all[from..self.len - 1] {
+        for command in &mut commands[start..self.len - 1] {
             if resets.iter().all(|reset| *command != *reset) {
                 *command = refusal.clone();
             }
         }
+
         for segment in self.segments.iter().rev() {
-            all.insert(segment.end, OUTER.command().into());
+            commands.insert(segment.end, OUTER.command().into());
         }
-        self.bytes = all.concat();
+        self.bytes = commands.concat();
     }
 
     /// Replaces a crashing segment's client commands with errors, and defers everything after it.
     /// Returns false if it has no client commands left to replace.
-    pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
+    pub(super) fn reject_crashing_segment(&mut self, segment: usize) -> bool {
         let Some(&Segment {
             client_start, end, ..
         }) = self.segments.get(segment)
@@ -212,20 +213,20 @@ impl Batch {
         if client_start >= end || end >= self.cut {
             return false;
         }
-        self.refuse_from(client_start, self.split(), b"hc.crashed");
+        self.reject_from(client_start, self.split(), b"hc.crashed");
         self.cut = end;
         true
     }
 
-    /// Replaces the first write or transaction whose reply was dropped with an error, along with
-    /// everything after it to avoid a second undo. Returns true if so, in which case the caller
-    /// must undo the batch and run it again.
-    pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
+    /// Looks for a write or transaction whose reply was dropped. If there is one, replaces it with
+    /// an error and returns true, and the caller must undo the batch and run it again. Later
+    /// commands are replaced too, to avoid a second undo.
+    pub(super) fn reject_oversized_write(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
         }
 
-        let all = self.split();
+        let commands = self.split();
         let has_script_written = replies
             .events()
             .any(|event| matches!(event, Event::ScriptWrote));
@@ -239,9 +240,11 @@ impl Batch {
             })
         };
         let [multi, exec] = ["multi", "exec"].map(|name| write::array(&[name.as_bytes()]));
-        let with_transaction = |&last: &usize| {
-            let first = if all[last] == exec {
-                all[..last].iter().rposition(|command| *command == multi)
+        let whole_transaction = |&last: &usize| {
+            let first = if commands[last] == exec {
+                commands[..last]
+                    .iter()
+                    .rposition(|command| *command == multi)
             } else {
                 None
             };
@@ -251,18 +254,18 @@ impl Batch {
         let Some(unanswered) = replies
             .dropped
             .iter()
-            .map(with_transaction)
-            .find(|positions| all[positions.clone()].iter().any(has_effect))
+            .map(whole_transaction)
+            .find(|positions| commands[positions.clone()].iter().any(has_effect))
         else {
             return false;
         };
 
-        self.cut = if replies.join(0..unanswered.start).len() > CROWDED {
+        self.cut = if replies.join(0..unanswered.start).len() > DEFER_THRESHOLD {
             unanswered.start
         } else {
             unanswered.end
         };
-        self.refuse_from(unanswered.start, all, b"hc.refuse");
+        self.reject_from(unanswered.start, commands, b"hc.refuse");
         true
     }
 
@@ -311,12 +314,13 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
+    /// Reads one segment's replies. If they're malformed, replaces all of them with errors.
     fn read_segment(&mut self, reader: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
-        let first = self.starts.len();
-        let len = self.bytes.len();
+        let first_position = self.starts.len();
+        let bytes_before = self.bytes.len();
 
         reader.begin_segment();
-        let result = (first..segment.end).try_for_each(|position| {
+        let result = (first_position..segment.end).try_for_each(|position| {
             self.add(|out, len_max| {
                 if reader.fill_buf()?.starts_with(write::OK) {
                     reader.consume(write::OK.len());
@@ -341,12 +345,12 @@ impl Replies {
             "the Redis server has sent malformed replies to one connection, which gets errors \
              instead"
         );
-        self.bytes.truncate(len);
-        self.starts.truncate(first);
-        self.dropped.retain(|position| *position < first);
-        for _ in first..segment.end {
+        self.bytes.truncate(bytes_before);
+        self.starts.truncate(first_position);
+        self.dropped.retain(|position| *position < first_position);
+        for _ in first_position..segment.end {
             self.starts.push(self.bytes.len());
-            self.bytes.extend(write::error(OUT_OF_STEP));
+            self.bytes.extend(write::error(MALFORMED_REPLY));
         }
         Ok(())
     }
@@ -358,25 +362,25 @@ impl Replies {
     ) -> io::Result<()> {
         let start = self.bytes.len();
         self.starts.push(start);
-        if !read(&mut self.bytes, self.budget.max(SHORT))? {
+        if !read(&mut self.bytes, self.budget.max(SHORT_REPLY_MAX))? {
             self.bytes.extend(write::error(write::TOO_LONG));
             self.dropped.push(self.starts.len() - 1);
         }
 
-        // Short replies are free, because `HELLO`'s differs between replicas and mustn't matter.
+        // Short replies don't count, because the size of `HELLO`'s differs between replicas.
         let len = self.bytes.len() - start;
-        if len > SHORT {
+        if len > SHORT_REPLY_MAX {
             self.budget = self.budget.saturating_sub(len);
         }
         Ok(())
     }
 
-    /// Whether an oversized reply or a crash deferred the remaining commands to a later entry.
+    /// Whether an oversized reply or a crash deferred commands to a later entry.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut != usize::MAX
     }
 
-    /// Trims the deferred commands from `positions`.
+    /// Returns `positions` without the deferred commands.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
         positions.start..self.cut.clamp(positions.start, positions.end)
     }
@@ -389,7 +393,7 @@ impl Replies {
         &self.bytes[self.starts[positions.start]..self.starts[positions.end]]
     }
 
-    /// Returns the size of a reply, or `None` if it was dropped.
+    /// Returns `None` if the reply was dropped.
     pub(crate) fn len_of(&self, position: usize) -> Option<usize> {
         if self.dropped.binary_search(&position).is_ok() {
             return None;
@@ -449,7 +453,7 @@ mod tests {
             );
         }
         String::from_utf8_lossy(replies.join(positions))
-            .replace(OUT_OF_STEP, "STEP")
+            .replace(MALFORMED_REPLY, "STEP")
             .replace("\r\n", ";")
     }
 

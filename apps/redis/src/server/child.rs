@@ -41,12 +41,11 @@ const CONFIGURATION: &str = "
 ";
 
 /// The only environment variables passed to the server, as others may hold secrets.
-const INHERITED: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"];
+const INHERITED_VARIABLES: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"];
 
 /// Assumed RDB loading speed in bytes, which extends the startup timeout.
-const LOADED_PER_SECOND: u64 = 1 << 20;
+const LOAD_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// How long to wait for a process to exit after its connection closes.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What all of a node's server processes share. The files are removed on drop.
@@ -78,8 +77,8 @@ impl Installation {
         let directory = Directory::of_node(&std::path::absolute(env::temp_dir())?)?;
         let dumps = files::private_directory(directory.path())?;
 
-        for part in sandbox() {
-            match part {
+        for status in sandbox() {
+            match status {
                 Ok(enforced) => tracing::info!("{enforced}"),
                 Err(missing) => tracing::warn!("{missing}"),
             }
@@ -107,7 +106,6 @@ impl Installation {
         self.directory.path()
     }
 
-    /// Creates a directory for a [`Dump`].
     pub(super) fn new_directory(&self) -> io::Result<PathBuf> {
         files::private_directory(&self.dumps)
     }
@@ -116,7 +114,8 @@ impl Installation {
         self.engine.get().map_or("", String::as_str)
     }
 
-    /// Checks a new process against the first, since a package manager can replace the binary.
+    /// Checks that a new process has the same version as the first, since a package manager can
+    /// replace the binary.
     pub(super) fn admit(&self, engine: &str) -> io::Result<()> {
         let first = self.engine.get_or_init(|| engine.to_owned());
         if first == engine {
@@ -130,14 +129,12 @@ impl Installation {
         )))
     }
 
-    /// Creates a working directory with a new process's configuration and data.
-    ///
-    /// The server reads its configuration before it's sandboxed, so earlier servers and their
-    /// children must not be able to write here.
+    /// Creates a working directory with a new process's configuration and data. It must be out of
+    /// reach of earlier servers, because the server reads its configuration before it's sandboxed.
     fn prepare(&self, data: Option<&Dump>) -> io::Result<Directory> {
         let directory = Directory::new(self.directory())?;
         let module = files::path_of(&self.module);
-        let fill = || {
+        let write_files = || {
             fs::write(directory.entry("seed"), self.seed.to_le_bytes().repeat(8))?;
             fs::write(
                 directory.entry("redis.conf"),
@@ -150,7 +147,7 @@ impl Installation {
             }
         };
 
-        fill().map_err(|error| {
+        write_files().map_err(|error| {
             let path = directory.path().display();
             io::Error::new(
                 error.kind(),
@@ -184,7 +181,8 @@ fn sealed_module() -> io::Result<File> {
     }
 }
 
-/// Limits the child to `passed` and its standard streams. We may have inherited other descriptors.
+/// Closes all descriptors in the child except `passed` and the standard streams, since we may have
+/// inherited some.
 fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
     let number = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
     let open: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
@@ -210,7 +208,7 @@ fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
     Ok(())
 }
 
-/// A server process, killed on drop.
+/// Killed on drop.
 #[derive(Debug)]
 pub(super) struct Child {
     process: process::Child,
@@ -221,16 +219,16 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts the server, and connects once it has loaded `data`.
     pub(super) fn start(
         installation: &Installation,
         data: Option<&Dump>,
     ) -> io::Result<(Self, UnixStream)> {
         let mut child = Self::spawn(installation, installation.prepare(data)?)?;
-        let loading = Duration::from_secs(data.map_or(Ok(0), Dump::len)? / LOADED_PER_SECOND);
+        let load_time = Duration::from_secs(data.map_or(Ok(0), Dump::len)? / LOAD_BYTES_PER_SECOND);
         child
             .lifeline
-            .set_read_timeout(Some(SILENCE_MAX + loading))?;
+            .set_read_timeout(Some(SILENCE_MAX + load_time))?;
+        // The server writes a byte once it's ready.
         if let Err(error) = child.lifeline.read_exact(&mut [0]) {
             return Err(child.startup_error(installation, &error));
         }
@@ -276,7 +274,7 @@ impl Child {
             .stdout(pipe.try_clone()?)
             .stderr(pipe);
 
-        let inherited = INHERITED
+        let inherited = INHERITED_VARIABLES
             .iter()
             .filter_map(|name| Some((name, env::var_os(name)?)));
         command
@@ -310,7 +308,7 @@ impl Child {
         self.process.id()
     }
 
-    /// Diagnoses an `error` in talking to the server.
+    /// Works out why the server stopped, after an I/O `error` on its connection.
     #[expect(
         clippy::disallowed_methods,
         reason = "std cannot wait for a child with a timeout"
@@ -337,7 +335,7 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // If the server has a wrapper, the signal only reaches that.
+        // Ask the server to exit too, because if it has a wrapper, the signal only reaches that.
         _ = self.lifeline.write_all(b"!");
         _ = self.process.kill();
         _ = self.process.wait();
@@ -348,9 +346,7 @@ impl Drop for Child {
 #[derive(Debug)]
 pub(super) enum Ending {
     Ended(ExitStatus),
-    /// Still running, but not answering.
     Silent,
-    /// Still running, but its connection failed with this error.
     Disconnected(String),
 }
 

@@ -45,12 +45,10 @@ impl Dump {
             .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Waits for the writer, and returns the file's size.
     pub(super) fn len(&self) -> io::Result<u64> {
         self.wait().map(|(_, len)| *len)
     }
 
-    /// Waits for the writer, and copies the file.
     pub(crate) fn copy(&self, writer: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
 
@@ -64,6 +62,7 @@ impl Dump {
         Ok(())
     }
 
+    /// Waits for the writer to exit, then opens the file and unlinks it.
     fn wait(&self) -> io::Result<&(File, u64)> {
         let open = || {
             let directory = self.lock(0)?;

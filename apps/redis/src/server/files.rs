@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_config::trusted;
 
-/// A node's directory is named with this prefix and 16 hex digits.
 const PREFIX: &str = "hovercraft-redis-";
 
 /// A private directory that's removed on drop.
@@ -39,25 +38,11 @@ impl Directory {
         })
     }
 
-    /// Creates a node's directory, and removes any that killed nodes left in `parent`.
-    ///
-    /// A lock marks the directory as in use, which temp file cleaners also respect.
+    /// Creates a node's directory, and removes any that killed nodes left in `parent`. A lock marks
+    /// it as in use, which temp file cleaners also respect.
     pub(super) fn of_node(parent: &Path) -> io::Result<Self> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-            let is_node_directory = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.strip_prefix(PREFIX))
-                .is_some_and(is_id);
-            if is_node_directory
-                && let Ok(handle) = open_directory(&entry.path())
-                && handle
-                    .metadata()
-                    .is_ok_and(|metadata| metadata.uid() == trusted::own_uid())
-                && lock(&handle, libc::LOCK_EX | libc::LOCK_NB).is_ok()
-            {
-                _ = fs::remove_dir_all(entry.path());
-            }
+            _ = remove_if_abandoned(&entry);
         }
 
         // Lock the directory before giving it its final name, so that no other node removes it.
@@ -91,6 +76,25 @@ impl Drop for Directory {
     }
 }
 
+/// Removes `entry` if it's one of this user's node directories, and no node has it locked.
+fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
+    let is_node_directory = entry
+        .file_name()
+        .to_str()
+        .and_then(|name| name.strip_prefix(PREFIX))
+        .is_some_and(is_id);
+    if !is_node_directory {
+        return Ok(());
+    }
+
+    let handle = open_directory(&entry.path())?;
+    if handle.metadata()?.uid() != trusted::own_uid() {
+        return Ok(());
+    }
+    lock(&handle, libc::LOCK_EX | libc::LOCK_NB)?;
+    fs::remove_dir_all(entry.path())
+}
+
 fn new_id() -> String {
     format!("{:016x}", RandomState::new().hash_one(0))
 }
@@ -99,7 +103,6 @@ fn is_id(text: &str) -> bool {
     text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Creates a uniquely named directory that only this user can enter.
 pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     let path = parent.join(format!("redis-{}", new_id()));
     let explain = |error: io::Error| {

@@ -1,6 +1,5 @@
 //! Constants shared with the module, which also compiles this file.
 
-/// Environment variable with the node's directory.
 pub(crate) const DIRECTORY_VARIABLE: &str = "HOVERCRAFT_REDIS_DIRECTORY";
 
 /// Environment variable with the Landlock ruleset's descriptor. Unset without Landlock.
@@ -9,8 +8,8 @@ pub(crate) const RULESET_VARIABLE: &str = "HOVERCRAFT_REDIS_RULESET";
 /// The seccomp program, as an array of `sock_filter`. Empty without seccomp.
 pub(crate) const FILTER_FILE: &str = "filter";
 
-/// Placeholder for the server's pid, which isn't known when the seccomp program is compiled. No
-/// real process has it.
+/// Placeholder for the server's pid in the seccomp program, which is compiled first. No real
+/// process has it.
 pub(crate) const OWN_PID: u32 = 0x7fff_c0de;
 
 /// Exit code of a server that ran out of memory.

@@ -16,7 +16,6 @@ pub(super) struct Journal {
     directory: PathBuf,
     /// Oldest first, with an error in place of a file that couldn't be written.
     parts: Vec<io::Result<File>>,
-    /// Whether the last part is still being appended to.
     is_open: bool,
     buffer: Vec<u8>,
 }
@@ -39,21 +38,21 @@ impl Journal {
         }
     }
 
-    /// Flushes the buffer and then `more`, starting a new file if needed.
-    fn store(&mut self, more: &[u8]) {
-        let is_new = !self.is_open;
-        if is_new {
+    /// Writes the buffer and then `extra`, starting a new file if needed.
+    fn store(&mut self, extra: &[u8]) {
+        let is_new_file = !self.is_open;
+        if is_new_file {
             self.is_open = true;
             self.parts.push(files::unnamed(&self.directory));
         }
 
         if let Some(part) = self.parts.last_mut()
-            && (is_new || part.is_ok())
+            && (is_new_file || part.is_ok())
         {
             if let Ok(file) = part
                 && let Err(error) = file
                     .write_all(&self.buffer)
-                    .and_then(|()| file.write_all(more))
+                    .and_then(|()| file.write_all(extra))
             {
                 *part = Err(error);
             }

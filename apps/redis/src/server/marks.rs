@@ -1,17 +1,17 @@
 //! Marks, which keep one connection's replies apart from the next one's.
 //!
 //! All clients share the node's connection to its server, whose framing can't be trusted: some
-//! errors echo an argument with its line breaks, and look like several replies. Each connection's
-//! commands are therefore followed by an `ECHO` of a secret. The [`Reader`] finds it before parsing
-//! anything, so no client's bytes can get past it.
+//! errors echo an argument with its line breaks, and look like several replies. We therefore follow
+//! each connection's commands with a *mark*, an `ECHO` of a secret. The [`Reader`] finds it before
+//! parsing anything, so no client's bytes can get past it.
 //!
-//! Marks come from each node's own OS, because scripts can see the shared random numbers, and never
-//! appear in a reply. The *segment* between two marks decodes the same way on all replicas:
+//! The secret comes from the node's OS, because scripts can see the shared random numbers, and
+//! never appears in a reply. The *segment* between two marks decodes the same way on all replicas:
 //!
 //! - An error at the end of a segment extends to the mark and becomes one line, so a command whose
 //!   errors may contain line breaks ends its segment. In a transaction, *inner* marks do the same
 //!   for each element of `EXEC`.
-//! - In any other malformed segment, every reply becomes [`OUT_OF_STEP`].
+//! - In any other malformed segment, every reply becomes [`MALFORMED_REPLY`].
 
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::LazyLock;
@@ -21,7 +21,7 @@ use memchr::memmem::{self, Finder};
 
 use crate::resp::{read, write};
 
-pub(super) const OUT_OF_STEP: &str = "ERR the outcome is unknown: the server's reply is \
+pub(super) const MALFORMED_REPLY: &str = "ERR the outcome is unknown: the server's reply is \
                                       malformed; read the state before you repeat a write";
 
 const BUFFER_LEN: usize = 64 << 10;
@@ -43,12 +43,10 @@ impl Mark {
         }
     }
 
-    /// Returns the encoded `ECHO`.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
     }
 
-    /// Splits encoded commands after each occurrence of this mark.
     pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         std::iter::from_fn(move || {
             let end = memmem::find(commands, &self.command)? + self.command.len();
@@ -71,8 +69,7 @@ pub(super) struct Reader<R> {
     searched: usize,
     end: usize,
     is_in_segment: bool,
-    /// Whether a mark starts at `searched`.
-    has_found: bool,
+    is_at_mark: bool,
 }
 
 impl<R: Read> Reader<R> {
@@ -84,7 +81,7 @@ impl<R: Read> Reader<R> {
             searched: 0,
             end: 0,
             is_in_segment: false,
-            has_found: false,
+            is_at_mark: false,
         }
     }
 
@@ -103,15 +100,15 @@ impl<R: Read> Reader<R> {
 
     /// Skips past the next mark. Returns whether the segment had been read completely.
     pub(super) fn end_segment(&mut self) -> io::Result<bool> {
-        let is_empty = self.read_rest(&mut Vec::new(), 0)?;
+        let was_fully_read = self.read_rest(&mut Vec::new(), 0)?;
         self.start += OUTER.len();
         self.searched = self.start;
         self.is_in_segment = false;
-        self.has_found = false;
-        Ok(is_empty)
+        self.is_at_mark = false;
+        Ok(was_fully_read)
     }
 
-    /// Like [`read::reply`], for the last reply in a segment.
+    /// Like [`read::reply`] for a segment's last reply, but lets errors extend to the next mark.
     pub(super) fn read_last(
         &mut self,
         out: &mut Vec<u8>,
@@ -157,16 +154,16 @@ impl<R: Read> Reader<R> {
         Ok(len <= len_max)
     }
 
-    /// Advances `searched` as far as the next mark, reading more if necessary.
+    /// Advances `searched` to the next mark, reading more if necessary.
     #[inline(never)]
     fn search(&mut self) -> io::Result<()> {
         // The last few bytes could be the start of a mark.
-        let held = if self.is_in_segment {
+        let held_back = if self.is_in_segment {
             OUTER.len() - 1
         } else {
             0
         };
-        while self.end - self.start <= held {
+        while self.end - self.start <= held_back {
             self.buffer.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
@@ -183,8 +180,8 @@ impl<R: Read> Reader<R> {
         } else {
             None
         };
-        self.has_found = found.is_some();
-        self.searched = found.map_or(self.end - held, |offset| self.start + offset);
+        self.is_at_mark = found.is_some();
+        self.searched = found.map_or(self.end - held_back, |offset| self.start + offset);
         Ok(())
     }
 }
@@ -199,7 +196,7 @@ impl<R: Read> Read for Reader<R> {
 
 impl<R: Read> BufRead for Reader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.start == self.searched && !self.has_found {
+        if self.start == self.searched && !self.is_at_mark {
             self.search()?;
         }
         Ok(&self.buffer[self.start..self.searched])
@@ -210,8 +207,8 @@ impl<R: Read> BufRead for Reader<R> {
     }
 }
 
-/// Appends `bytes` if they're exactly one reply, and [`OUT_OF_STEP`] otherwise. Line breaks in an
-/// error become spaces.
+/// Appends `bytes` if they're exactly one reply, and [`MALFORMED_REPLY`] otherwise. Line breaks in
+/// an error become spaces.
 fn append_one(mut bytes: &[u8], out: &mut Vec<u8>) {
     let before = out.len();
     if let [b'-', text @ .., b'\r', b'\n'] = bytes {
@@ -221,7 +218,7 @@ fn append_one(mut bytes: &[u8], out: &mut Vec<u8>) {
         out.extend([b'-'].into_iter().chain(line).chain(*b"\r\n"));
     } else if read::reply(&mut bytes, out, usize::MAX).is_err() || !bytes.is_empty() {
         out.truncate(before);
-        out.extend(write::error(OUT_OF_STEP));
+        out.extend(write::error(MALFORMED_REPLY));
     }
 }
 

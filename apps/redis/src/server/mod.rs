@@ -1,17 +1,17 @@
 //! A Redis server that survives the death of its process.
 //!
-//! [`Server`] pipelines batches, and keeps a checkpoint plus the writes since then. If the process
-//! dies, a new one replays them without help from other nodes. The service only sees a delay, so
-//! its state and the session table still match the data.
+//! [`Server`] pipelines batches, and keeps a checkpoint plus a journal of the writes since then. If
+//! the process dies, a new one replays them without help from other nodes, and the service only
+//! sees a delay.
 //!
 //! The same recovery undoes a write whose reply turns out to be too large. Replicas get identical
 //! replies to writes, so they all undo it.
 //!
 //! It also undoes a write that crashes the server, as some scripts do. We only blame a write after
-//! it has crashed two cleanly recovered processes, using the second to find the guilty commands. A
-//! replica that doesn't crash gets different replies, which the replica comparison detects.
+//! it has crashed two freshly recovered processes, and use the second to find the guilty commands.
+//! If a replica doesn't crash, comparing the replies exposes that.
 //!
-//! Any other failure, such as `SIGKILL` or a full disk, is local. It stops the node after a few
+//! Any other failure, such as `SIGKILL` or a full disk, is *local*. It stops the node after a few
 //! retries, because other nodes can execute the batch and an operator mustn't skip it.
 
 mod batch;
@@ -42,10 +42,10 @@ use process::Process;
 pub use sandbox::sandbox;
 
 /// Journal size that triggers a checkpoint, unless the last checkpoint was larger.
-const JOURNAL_LEN: u64 = 64 << 20;
+const CHECKPOINT_THRESHOLD: u64 = 64 << 20;
 
 /// Backoff before each restart after a local failure. One more failure stops the node.
-const PAUSES_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
+const BACKOFF_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
 
 #[derive(Debug)]
 enum Failure {
@@ -63,7 +63,6 @@ pub(crate) struct Server {
     checkpoint: Option<Checkpoint>,
     pending: Option<PendingCheckpoint>,
     journal: Journal,
-    /// Bytes journaled since the last checkpoint attempt.
     written: u64,
     in_flight: VecDeque<Batch>,
     /// How many of `in_flight` the process has been sent.
@@ -78,7 +77,6 @@ struct Checkpoint {
     setup: Batch,
 }
 
-/// A checkpoint whose dump is still being written.
 #[derive(Debug)]
 struct PendingCheckpoint {
     checkpoint: Checkpoint,
@@ -118,19 +116,16 @@ impl Server {
         self.in_flight.push_back(batch.finish());
     }
 
-    /// Returns the replies to the oldest batch that fit in `budget` bytes.
+    /// Returns those replies to the oldest batch that fit in `budget` bytes.
     ///
-    /// A write has no effect if its reply doesn't fit or it crashes the server. Repeated local
-    /// failures stop the node.
-    ///
-    /// # Errors
-    /// Fails without effect if the batch hangs, is a read that crashes a fresh process, or crashes
-    /// the server in one of the service's own commands.
+    /// A write has no effect if its reply doesn't fit or it crashes the server. We return an error,
+    /// also without effect, if the batch hangs, is a read that crashes a fresh process, or crashes
+    /// in one of the service's own commands.
     pub(crate) fn receive(&mut self, budget: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.supervise(budget);
             let must_undo = match &replies {
-                Ok(replies) => self.in_flight[0].refuse_unanswered(replies),
+                Ok(replies) => self.in_flight[0].reject_oversized_write(replies),
                 Err(_) => false,
             };
             if !must_undo {
@@ -156,52 +151,60 @@ impl Server {
         replies
     }
 
-    /// Receives the replies to the oldest batch, restarting the process as needed.
     fn supervise(&mut self, budget: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
-        let mut count = self.in_flight.len();
-        let mut pauses = PAUSES_MS.iter();
+        let mut batch_count = self.in_flight.len();
+        let mut backoff = BACKOFF_MS.iter();
 
         loop {
             // We can only blame a batch that ran alone on a fresh process.
-            let is_trial = self.process.is_none() && count == 1;
-            let cause = match self.exchange(count, budget) {
+            let is_isolated = self.process.is_none() && batch_count == 1;
+            let cause = match self.exchange(batch_count, budget) {
                 Ok(replies) => return Ok(replies),
                 // A read that exhausts memory mustn't take down one node after another.
-                Err(Failure::Batch(ending)) if is_trial && !is_write => {
+                Err(Failure::Batch(ending)) if is_isolated && !is_write => {
                     return Err(io::Error::other(format!("it {ending}")));
                 }
-                Err(Failure::Batch(first)) if is_trial && !first.is_local() => {
-                    let process = self.recover();
-                    match process.map(|process| process.find_crash(&self.in_flight[0])) {
-                        Ok(Some((segment, ending))) if !ending.is_local() => {
-                            // Replicas wouldn't agree on whether a command takes too long.
-                            if matches!(ending, Ending::Silent)
-                                || !self.in_flight[0].refuse_crashing(segment)
-                            {
-                                return Err(io::Error::other(format!("it {ending}")));
-                            }
-                            tracing::warn!(
-                            %ending,
-                            "a write has crashed two new Redis servers; its client gets an error"
-                            );
-                            continue;
-                        }
-                        _ => format!("it {first}"),
+                Err(Failure::Batch(first)) if is_isolated && !first.is_local() => {
+                    if self.reject_crashing_commands()? {
+                        continue;
                     }
+                    format!("it {first}")
                 }
                 Err(Failure::Batch(ending)) => format!("it {ending}"),
                 Err(Failure::Recovery(error)) => error.to_string(),
             };
 
-            if !await_attempt(pauses.next(), &cause) {
-                give_up(&cause, is_write);
+            if !back_off(backoff.next(), &cause) {
+                stop_after_failures(&cause, is_write);
             }
-            count = 1;
+            batch_count = 1;
         }
     }
 
-    /// Sends any of the oldest `count` batches not yet sent, and receives the replies to the first.
+    /// Reruns the oldest batch on a fresh process, and replaces the commands that crash it with
+    /// errors. Returns false if the crash doesn't recur.
+    fn reject_crashing_commands(&mut self) -> io::Result<bool> {
+        let Ok(process) = self.recover() else {
+            return Ok(false);
+        };
+        let (segment, ending) = match process.find_crash(&self.in_flight[0]) {
+            Some((segment, ending)) if !ending.is_local() => (segment, ending),
+            _ => return Ok(false),
+        };
+
+        // We can't reject a command that hangs, because replicas wouldn't agree on whether it does.
+        if matches!(ending, Ending::Silent) || !self.in_flight[0].reject_crashing_segment(segment) {
+            return Err(io::Error::other(format!("it {ending}")));
+        }
+        tracing::warn!(
+            %ending,
+            "a write has crashed two new Redis servers; its client gets an error"
+        );
+        Ok(true)
+    }
+
+    /// Sends the oldest `count` batches if needed, and receives the first one's replies.
     fn exchange(&mut self, count: usize, budget: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent);
         let mut process = match self.process.take() {
@@ -218,6 +221,7 @@ impl Server {
         Ok(replies)
     }
 
+    /// Starts a new process from the checkpoint, and replays the journal.
     fn recover(&self) -> io::Result<Process> {
         self.journal.check()?;
 
@@ -233,7 +237,7 @@ impl Server {
         Ok(process)
     }
 
-    /// Starts a dump by appending the save command to `read`. No other batch may be in flight.
+    /// Starts a dump at the end of the `read` batch. No other batch may be in flight.
     pub(crate) fn save(&mut self, mut read: Batch) -> io::Result<Arc<Dump>> {
         let dump = Dump::new(self.installation.new_directory()?);
         let position = read.push(&[b"hc.save", dump.directory().as_os_str().as_encoded_bytes()]);
@@ -248,7 +252,7 @@ impl Server {
     }
 
     /// Trims the journal once a checkpoint completes, and starts the next one when it's due.
-    /// `setup` builds the commands that restore what an RDB file doesn't cover.
+    /// `setup` builds its [`Checkpoint::setup`].
     pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| {
             tracing::warn!(%error, "cannot checkpoint the Redis server; its journal keeps growing");
@@ -266,11 +270,12 @@ impl Server {
                 Err(error) => warn(error),
             }
         }
-        let last_len = self
+
+        let checkpoint_len = self
             .checkpoint
             .as_ref()
             .and_then(|checkpoint| checkpoint.dump.len().ok());
-        let is_due = self.written > last_len.unwrap_or(0).max(JOURNAL_LEN);
+        let is_due = self.written > checkpoint_len.unwrap_or(0).max(CHECKPOINT_THRESHOLD);
         if !is_due || self.pending.is_some() || !self.in_flight.is_empty() {
             return;
         }
@@ -304,13 +309,13 @@ impl Server {
             setup: setup.finish(),
         });
 
-        let mut pauses = PAUSES_MS.iter();
+        let mut backoff = BACKOFF_MS.iter();
         self.process = loop {
             match self.recover() {
                 Ok(process) => break Some(process),
                 // The server rejected the file, and would do so again.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
-                Err(error) if await_attempt(pauses.next(), &error.to_string()) => {}
+                Err(error) if back_off(backoff.next(), &error.to_string()) => {}
                 Err(error) => return Err(error),
             }
         };
@@ -323,7 +328,7 @@ impl Server {
     clippy::disallowed_methods,
     reason = "there's no event for memory or disk space becoming free"
 )]
-fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
+fn back_off(pause_ms: Option<&u64>, cause: &str) -> bool {
     let Some(&pause_ms) = pause_ms else {
         return false;
     };
@@ -336,18 +341,19 @@ fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
     true
 }
 
-fn give_up(cause: &str, is_write: bool) -> ! {
+fn stop_after_failures(cause: &str, is_write: bool) -> ! {
     let reason = format!(
         "the Redis server has failed {} times in a row, the last time because {cause}. Check the \
          memory of this machine, the space in TMPDIR and the installation of the server, and \
          start the node again",
-        PAUSES_MS.len() + 1
+        BACKOFF_MS.len() + 1
     );
     if is_write {
         stop_node(&reason);
     }
 
-    // `stop_node` doesn't work in a read or snapshot. The node recovers from this as from a crash.
+    // We can't call `stop_node` in a read or snapshot, so we exit. The node recovers as from a
+    // crash.
     tracing::error!("the node exits: {reason}");
     log_output::flush(Duration::from_secs(1));
     std::process::exit(1)

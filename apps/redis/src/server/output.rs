@@ -22,7 +22,7 @@ const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Harmless warnings that we don't log.
-const EXPECTED: [&str; 6] = [
+const IGNORED_WARNINGS: [&str; 6] = [
     // The service lowers `maxmemory` around a command.
     "the new maxmemory value",
     // The node no longer needs the dump, and has removed its directory.
@@ -44,29 +44,26 @@ const LAST_LINES: usize = 3;
 /// How long to wait for the pipe to close, which a snapshot writer may keep open.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The thread that reads one server's output, until all writers close the pipe.
 #[derive(Debug)]
 pub(super) struct Output {
     last_lines: Receiver<VecDeque<String>>,
 }
 
 impl Output {
-    /// Starts the thread, and returns the server's end of the pipe.
     pub(super) fn start() -> io::Result<(Self, PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         let (sender, last_lines) = mpsc::channel();
-        let forward = move || {
+        let run = move || {
             let clock = Clock::new();
             let log = |line: &str| tracing::warn!(target: "redis_server", "{line}");
             _ = sender.send(forward(BufReader::new(reader), || clock.now(), log));
         };
         thread::Builder::new()
             .name("redis-log".to_owned())
-            .spawn(forward)?;
+            .spawn(run)?;
         Ok((Self { last_lines }, writer))
     }
 
-    /// Returns the last lines of a server that has exited.
     pub(super) fn last_lines(&self) -> Vec<String> {
         self.last_lines
             .recv_timeout(END_TIMEOUT)
@@ -75,52 +72,52 @@ impl Output {
     }
 }
 
-/// Logs lines until EOF, and returns the last few.
 fn forward(
     mut reader: impl BufRead,
     mut now: impl FnMut() -> Instant,
     mut log: impl FnMut(&str),
 ) -> VecDeque<String> {
-    let mut last = VecDeque::new();
+    let mut last_lines = VecDeque::new();
     let mut period_start = now();
-    let mut count = 0_usize;
+    let mut lines_in_period = 0_usize;
     loop {
         let line = next_line(&mut reader);
         let now = now();
         if line.is_none() || now.since(period_start) >= PERIOD {
-            if count > LINES_MAX {
+            if lines_in_period > LINES_MAX {
                 log(&format!(
                     "dropped {} lines of the Redis server",
-                    count - LINES_MAX
+                    lines_in_period - LINES_MAX
                 ));
             }
             period_start = now;
-            count = 0;
+            lines_in_period = 0;
         }
 
-        let Some(line) = line else { return last };
-        if line.is_empty() || EXPECTED.iter().any(|part| line.contains(part)) {
+        let Some(line) = line else { return last_lines };
+        if line.is_empty() || IGNORED_WARNINGS.iter().any(|part| line.contains(part)) {
             continue;
         }
         if line.contains(OVERCOMMIT) && HAS_LOGGED_OVERCOMMIT.swap(true, Ordering::Relaxed) {
             continue;
         }
 
-        count += 1;
-        if count <= LINES_MAX {
+        lines_in_period += 1;
+        if lines_in_period <= LINES_MAX {
             log(&line);
-        } else if count == LINES_MAX + 1 {
+        } else if lines_in_period == LINES_MAX + 1 {
             log(&format!(
                 "the Redis server has written {LINES_MAX} lines within {PERIOD:?}; dropping \
                  further ones"
             ));
         }
 
-        last.push_back(line);
-        last.drain(..last.len().saturating_sub(LAST_LINES));
+        last_lines.push_back(line);
+        last_lines.drain(..last_lines.len().saturating_sub(LAST_LINES));
     }
 }
 
+/// Reads a line, truncating it and escaping unprintable bytes. Returns `None` at EOF.
 fn next_line(reader: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     reader

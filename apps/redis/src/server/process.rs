@@ -18,7 +18,7 @@ pub(super) struct Process {
     reader: Reader<UnixStream>,
     writer: BufWriter<UnixStream>,
     /// Size of the last replies, as an estimate for the next.
-    last_len: usize,
+    last_replies_len: usize,
 }
 
 impl Process {
@@ -30,11 +30,12 @@ impl Process {
             child,
             reader: Reader::new(socket),
             writer,
-            last_len: 0,
+            last_replies_len: 0,
         };
-        process.limit_silence(Some(SILENCE_MAX))?;
+        process.set_timeout(Some(SILENCE_MAX))?;
 
-        let mut check = Batch::new(1_000_007, 0, false);
+        const TEST_MICROS: u64 = 1_000_007;
+        let mut check = Batch::new(TEST_MICROS, 0, false);
         let time = check.push(&[b"time"]);
         let info = check.push(&[b"info", b"server"]);
         let check = check.finish();
@@ -47,6 +48,7 @@ impl Process {
         let replies =
             replies.map_err(|error| unfit(&format!("{} at its start", process.ending(&error))))?;
 
+        // `TIME` returns seconds and microseconds.
         if replies.get(time) != write::array(&[b"1", b"7"]) {
             return Err(unfit("ignores the agreed time"));
         }
@@ -74,7 +76,8 @@ impl Process {
         self.child.ending(error)
     }
 
-    /// Can't deadlock, because the server keeps reading even if its replies aren't.
+    /// Writes all `batches`. This can't deadlock, because the server keeps reading even while we
+    /// don't.
     pub(super) fn send<'a>(
         &mut self,
         batches: impl IntoIterator<Item = &'a Vec<u8>>,
@@ -86,23 +89,24 @@ impl Process {
     }
 
     /// Replays `setup` and `journal` with replies off. There's no timeout, because every batch has
-    /// already finished in time once.
+    /// finished in time before.
     pub(super) fn replay(&mut self, setup: Option<&Batch>, journal: &Journal) -> io::Result<()> {
-        self.limit_silence(None)?;
+        self.set_timeout(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
         self.send(setup.map(|batch| &batch.bytes))?;
         journal.copy(&mut self.writer)?;
         self.send([&b"CLIENT REPLY ON\r\n".to_vec()])?;
         read::reply(&mut self.reader, &mut Vec::new(), 0)?;
-        self.limit_silence(Some(SILENCE_MAX))
+        self.set_timeout(Some(SILENCE_MAX))
     }
 
-    fn limit_silence(&self, limit: Option<Duration>) -> io::Result<()> {
+    fn set_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
         self.reader.source().set_read_timeout(limit)?;
         self.writer.get_ref().set_write_timeout(limit)
     }
 
-    /// Waits in `poll`, because a blocked `read` would also wake when the server consumes commands.
+    /// Waits for replies in `poll`, because a blocked `read` would also wake whenever the server
+    /// consumes commands.
     fn await_replies(&self) -> io::Result<()> {
         let mut socket = libc::pollfd {
             fd: self.reader.source().as_raw_fd(),
@@ -117,8 +121,7 @@ impl Process {
         Ok(())
     }
 
-    /// Runs `batch` one segment at a time, and returns the index of the one that crashes the
-    /// server.
+    /// Runs `batch` one segment at a time, and returns the one that crashes the server.
     pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
         for (index, segment) in OUTER.split(&batch.bytes).enumerate() {
             if let Err(error) = self.run_segment(segment) {
@@ -138,14 +141,14 @@ impl Process {
 
     pub(super) fn receive(&mut self, batch: &Batch, budget: usize) -> io::Result<Replies> {
         self.await_replies()?;
-        let capacity = (self.last_len + self.last_len / 2).min(1 << 20);
+        let capacity = (self.last_replies_len + self.last_replies_len / 2).min(1 << 20);
         let replies = batch.receive(&mut self.reader, budget, capacity)?;
-        self.last_len = replies.bytes.len();
+        self.last_replies_len = replies.bytes.len();
         Ok(replies)
     }
 }
 
-/// Extracts flavour and version from `INFO`. Valkey also claims to be Redis 7.2.
+/// Valkey also claims to be Redis 7.2, so we check for it first.
 fn identify(info: &[u8]) -> Option<(&'static str, &str)> {
     match read::field(info, "valkey_version") {
         Some(version) => Some(("Valkey", version)),

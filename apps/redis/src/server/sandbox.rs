@@ -201,26 +201,26 @@ fn masked(argument: u8, choices: &[(c_int, c_int)]) -> Result<Vec<SeccompRule>, 
     choices.iter().map(rule).collect()
 }
 
-/// Allows a call if `argument` is one of `values`.
 fn one_of(argument: u8, values: &[c_int]) -> Result<Vec<SeccompRule>, BackendError> {
     let choices: Vec<_> = values.iter().map(|value| (!0, *value)).collect();
     masked(argument, &choices)
 }
 
+/// Compiles the seccomp filter: the [`PERMITTED`] calls, plus a few with restricted arguments.
 fn compile() -> Result<BpfProgram, BackendError> {
     let mut rules = BTreeMap::new();
     for call in PERMITTED.iter().chain(LEGACY) {
         rules.insert(*call, Vec::new());
     }
 
-    let own = OWN_PID.cast_signed();
+    let own_pid = OWN_PID.cast_signed();
     // Before Linux 6.2, Landlock misses truncation by a read-only `open`.
-    let opens = [
+    let open_modes = [
         (libc::O_ACCMODE | libc::O_TRUNC, libc::O_RDONLY),
         (libc::O_ACCMODE, libc::O_WRONLY),
         (libc::O_ACCMODE, libc::O_RDWR),
     ];
-    let foreign = libc::CLONE_NEWUSER
+    let forbidden_clone_flags = libc::CLONE_NEWUSER
         | libc::CLONE_NEWNS
         | libc::CLONE_NEWNET
         | libc::CLONE_NEWPID
@@ -229,7 +229,7 @@ fn compile() -> Result<BpfProgram, BackendError> {
         | libc::CLONE_NEWCGROUP
         | libc::CLONE_PARENT;
     // `F_SETOWN` and its `ioctl` could make the kernel signal another process.
-    let controls = [
+    let fcntl_commands = [
         libc::F_GETFD,
         libc::F_SETFD,
         libc::F_GETFL,
@@ -237,13 +237,13 @@ fn compile() -> Result<BpfProgram, BackendError> {
         libc::F_DUPFD_CLOEXEC,
     ];
     rules.extend([
-        (libc::SYS_openat, masked(2, &opens)?),
+        (libc::SYS_openat, masked(2, &open_modes)?),
         #[cfg(target_arch = "x86_64")]
-        (libc::SYS_open, masked(1, &opens)?),
-        (libc::SYS_clone, masked(0, &[(foreign, 0)])?),
-        (libc::SYS_fcntl, one_of(1, &controls)?),
-        (libc::SYS_kill, one_of(0, &[own])?),
-        (libc::SYS_tgkill, one_of(0, &[own])?),
+        (libc::SYS_open, masked(1, &open_modes)?),
+        (libc::SYS_clone, masked(0, &[(forbidden_clone_flags, 0)])?),
+        (libc::SYS_fcntl, one_of(1, &fcntl_commands)?),
+        (libc::SYS_kill, one_of(0, &[own_pid])?),
+        (libc::SYS_tgkill, one_of(0, &[own_pid])?),
         (libc::SYS_prlimit64, one_of(0, &[0])?),
         (
             libc::SYS_prctl,

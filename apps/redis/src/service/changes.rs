@@ -19,7 +19,6 @@ struct Change {
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Changes {
-    /// Oldest first.
     recent: VecDeque<Change>,
     /// Log index of the newest change dropped from `recent`.
     forgotten: u64,
@@ -38,7 +37,6 @@ impl Changes {
         });
     }
 
-    /// Treats every key as changed at `index`.
     pub(super) fn forget(&mut self, index: u64) {
         self.recent = VecDeque::new();
         self.forgotten = index;
@@ -48,15 +46,16 @@ impl Changes {
         self.swapped[usize::from(db)] = index;
     }
 
-    /// Whether a watched key may have changed. The caller must check for expired and flushed keys.
+    /// Whether any of the `watched` keys may have changed. The caller must check for expired and
+    /// flushed keys.
     pub(super) fn affect(&self, watched: &[Watched]) -> bool {
         // If a key was watched twice, the first `WATCH` counts.
-        let since: BTreeMap<_, _> = watched
+        let watched_at: BTreeMap<_, _> = watched
             .iter()
             .rev()
             .map(|watch| (hash(watch.db, &watch.key), watch.index))
             .collect();
-        let Some(&oldest) = since.values().min() else {
+        let Some(&oldest) = watched_at.values().min() else {
             return false;
         };
 
@@ -71,9 +70,9 @@ impl Changes {
             .rev()
             .take_while(|change| change.index > oldest)
             .any(|change| {
-                since
+                watched_at
                     .get(&change.key_hash)
-                    .is_some_and(|since| change.index > *since)
+                    .is_some_and(|index| change.index > *index)
             })
     }
 }

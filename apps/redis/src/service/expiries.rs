@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::resp::Blob;
 
-/// Fires at the next expiry.
 pub(super) const TIMER: u64 = 0;
 
 /// A database and a key in it.

@@ -1,8 +1,8 @@
 //! Tracks which front end owns each session, so that front ends can find each other, and a
 //! restarted one can immediately cancel its predecessor's waits and subscriptions.
 //!
-//! Both only work within one client key. Clients send their passwords to the listed addresses, so
-//! another key mustn't be able to change them.
+//! Both only work within one client key, because clients send their passwords to the listed
+//! addresses, so another key mustn't be able to change them.
 
 use std::collections::BTreeMap;
 
@@ -27,15 +27,13 @@ struct Session {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
     by_session: BTreeMap<ClientId, Session>,
-    /// Log index at which a listing was last added, removed or changed.
     changed_at: u64,
 }
 
 impl FrontEnds {
-    /// Records that session `client` belongs to `origin`.
-    ///
-    /// For a new session, returns all sessions of its predecessors: earlier processes that were
-    /// listed at the same address with the same key.
+    /// Records that session `client` belongs to `origin`. If the session is new, returns all
+    /// sessions of the processes that it replaces: earlier ones listed at the same address with the
+    /// same key.
     pub(super) fn register(
         &mut self,
         client: ClientId,
@@ -73,17 +71,17 @@ impl FrontEnds {
             .collect()
     }
 
-    /// Stores a session's listing, and returns the peers that its clients can fail over to.
+    /// Returns the peers that the session's clients can fail over to.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
-        let Some(own) = self.by_session.get_mut(&client) else {
+        let Some(current) = self.by_session.get_mut(&client) else {
             return Vec::new();
         };
-        if own.listing.as_ref() != Some(listing) {
-            own.listing = Some(listing.clone());
+        if current.listing.as_ref() != Some(listing) {
+            current.listing = Some(listing.clone());
             self.changed_at = index;
         }
 
-        let Session { origin, key, .. } = *own;
+        let Session { origin, key, .. } = *current;
         self.by_session
             .values()
             .filter(|session| session.key == key && session.origin != origin)

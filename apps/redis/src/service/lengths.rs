@@ -10,15 +10,13 @@ use crate::resp::Command;
 use crate::table::Kind;
 
 /// Unbatched commands after which the estimate is recomputed.
-const PERIOD: usize = 1024;
+const DECAY_PERIOD: usize = 1024;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Lengths {
     /// The estimate in bytes: a power of two, or 0.
     longest: usize,
-    /// The largest argument or reply in this period, rounded up to a power of two.
     recent: usize,
-    /// Unbatched commands in this period.
     commands: usize,
 }
 
@@ -36,17 +34,15 @@ impl Lengths {
                 .any(|argument| argument.len() > self.longest)
     }
 
-    /// Raises the estimate to cover `len` bytes.
     pub(super) fn observe(&mut self, len: usize) {
         self.recent = self.recent.max(len.next_power_of_two());
         self.longest = self.longest.max(self.recent);
     }
 
-    /// Records the reply size of an unbatched command.
     pub(super) fn observe_unbatched(&mut self, reply_len: usize) {
         self.observe(reply_len);
         self.commands += 1;
-        if self.commands == PERIOD {
+        if self.commands == DECAY_PERIOD {
             *self = Self {
                 longest: self.recent,
                 ..Self::default()
@@ -92,7 +88,7 @@ mod tests {
         lengths.observe(1 << 20);
         assert!(!lengths.may_overflow(&twenty("del")));
 
-        for _ in 1..2 * PERIOD {
+        for _ in 1..2 * DECAY_PERIOD {
             lengths.observe_unbatched(5);
         }
         assert!(lengths.may_overflow(&twenty("lpop")));

@@ -2,8 +2,8 @@
 //!
 //! A request is *plain* if all its commands can be sent before seeing any reply. It's a single
 //! batch, and many can be in flight. Other requests take several round trips, to block, wake a
-//! client, check watched keys or change settings. Only they change the state that decides what's
-//! plain, so all replicas agree however far they look ahead.
+//! client, check watched keys or change settings. Only those change the state that decides what's
+//! plain, so all replicas classify a request alike, however far they pipeline ahead.
 
 mod changes;
 mod expiries;
@@ -39,15 +39,18 @@ use plan::Plan;
 use state::{State, StateV2};
 use turn::Turn;
 
-/// Starts a snapshot. Then come the lengths of the [`State`] and of an import's staged file, those
-/// two themselves, and the RDB file.
+/// Starts a snapshot, followed by the lengths of the [`State`] and of an import's staged file,
+/// their contents, and the RDB file.
 const FORMAT: [u8; 8] = *b"redis/3\n";
-/// Starts a snapshot with a [`StateV2`].
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
+
+// The first byte of an encoded `Request` is its `is_write`.
+const READ: u8 = 0;
+const WRITE: u8 = 1;
 
 const MALFORMED: &str =
     "this service takes requests only from `hovercraft redis` of the same version";
-const STARTED: &str = "`Redis::start` comes before any other call";
+const NOT_STARTED: &str = "`Redis::start` comes before any other call";
 
 /// A replicated service that executes commands on a Redis server process.
 ///
@@ -58,7 +61,7 @@ pub struct Redis {
     /// Plain requests that are awaiting their replies, oldest first.
     in_flight: RefCell<VecDeque<Plan>>,
     state: State,
-    /// A random id, by which front ends tell whose counters they've read.
+    /// A random id, so that front ends can tell which node's counters they've read.
     node: u64,
 }
 
@@ -68,8 +71,8 @@ impl Redis {
     /// # Errors
     /// Fails if the key can't be loaded or no suitable server starts. The message says what to do.
     pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
-        // Otherwise glibc grows a thread's heap with one system call per page as the log grows.
-        // Each heap also retains this much freed memory.
+        // Without padding, glibc makes a system call for every page by which the log grows a
+        // thread's heap. Each heap also retains this much freed memory.
         #[cfg(target_env = "gnu")]
         // SAFETY: the call only changes an allocator setting, under its lock.
         unsafe {
@@ -90,7 +93,7 @@ impl Redis {
     }
 
     fn server(&self) -> &RefCell<Server> {
-        self.server.as_ref().expect(STARTED)
+        self.server.as_ref().expect(NOT_STARTED)
     }
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
@@ -105,7 +108,7 @@ impl Redis {
     fn apply_piece(&mut self, piece: &[u8], context: &mut Context<'_>, reply: &mut Reply) {
         match self.state.uploads.add(context.client(), piece) {
             Ok(None) => {}
-            Ok(Some(whole)) if whole.first() == Some(&1) => {
+            Ok(Some(whole)) if whole.first() == Some(&WRITE) => {
                 self.apply(&whole.0.into(), context, reply);
             }
             Ok(Some(_)) => reply.refuse(MALFORMED),
@@ -115,7 +118,7 @@ impl Redis {
 
     fn turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
         Turn::new(
-            self.server.as_mut().expect(STARTED).get_mut(),
+            self.server.as_mut().expect(NOT_STARTED).get_mut(),
             &mut self.state,
             context.with_events(),
         )
@@ -128,7 +131,7 @@ impl StateMachine for Redis {
     /// An unknown first byte counts as a write, so that its rejection is cached like any other
     /// reply.
     fn classify(request: &[u8]) -> Class {
-        if matches!(request, [0 | CHECK, ..]) {
+        if matches!(request, [READ | CHECK, ..]) {
             Class::Read
         } else {
             Class::Write
@@ -142,6 +145,7 @@ impl StateMachine for Redis {
             .unwrap_or_default()
     }
 
+    /// Sends a plain request to the server ahead of its turn. Returns false for any other.
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
         if class == Class::Write && self.state.import.is_running() {
             return false;
@@ -152,6 +156,7 @@ impl StateMachine for Redis {
         if !self.state.is_plain(&request) {
             return false;
         }
+
         let plan = self.send(context, &request);
         self.in_flight.get_mut().push_back(plan);
         if request.is_write {
@@ -169,6 +174,7 @@ impl StateMachine for Redis {
             self.apply_piece(piece, context, reply);
             return;
         }
+
         if self.in_flight.get_mut().is_empty() {
             self.begin(request, context, Class::Write);
         }
@@ -199,8 +205,8 @@ impl StateMachine for Redis {
             return;
         }
 
-        let begun = self.in_flight.borrow_mut().pop_front();
-        let plan = begun.or_else(|| {
+        let pipelined = self.in_flight.borrow_mut().pop_front();
+        let plan = pipelined.or_else(|| {
             let request = Request::parse(request, context.is_operator())?;
             Some(self.send(context, &request))
         });
@@ -208,6 +214,7 @@ impl StateMachine for Redis {
             reply.refuse(MALFORMED);
             return;
         };
+
         let budget = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(budget) {
             Ok(replies) => plan.answer_reads(
@@ -228,7 +235,7 @@ impl StateMachine for Redis {
         if id == expiries::TIMER {
             turn.expire();
         } else {
-            turn.time_out(id);
+            turn.on_timer(id);
         }
         turn.finish();
     }
@@ -281,7 +288,6 @@ impl StateMachine for Redis {
     }
 }
 
-/// The start of a snapshot.
 struct Header {
     format: [u8; 8],
     state_len: u64,
@@ -306,7 +312,6 @@ impl Header {
     }
 }
 
-/// Advances `reader` from the start of a snapshot to its RDB file.
 pub(crate) fn skip_to_rdb(reader: &mut dyn Read) -> io::Result<()> {
     let header = Header::read(reader)?;
     for len in [header.state_len, header.staged_len] {

@@ -7,7 +7,7 @@ use hovercraft::service::Reply;
 use super::scripts::Scripts;
 use crate::event::Event;
 use crate::notice::{MAGIC, Notice, Status};
-use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, OWN, Part, Route};
+use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, PROBE_CONNECTION, Part, Route};
 use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
@@ -29,7 +29,7 @@ pub(super) struct Span {
 impl Plan {
     /// Adds `parts`, which must all be plain, to `batch`.
     pub(super) fn new(parts: &[Part], scripts: &Scripts, batch: &mut Batch) -> Self {
-        let span = |part: &Part| {
+        let add_part = |part: &Part| {
             let commands = &scripts.hide_evicted(part.job.commands());
             let replies = match &part.job {
                 Job::Transaction(..) => batch.transaction(part.mode, commands)..batch.len,
@@ -44,13 +44,13 @@ impl Plan {
                 _ => batch.commands(part.mode, commands),
             };
 
-            // Inside a write, these would be rejected or return all keys.
-            let needs_read = part
+            // Rerouting runs a read as a write, where these would be rejected or return all keys.
+            let must_run_as_read = part
                 .job
                 .commands()
                 .iter()
                 .any(|command| command.kind == Kind::Process || command.name.ends_with("scan"));
-            let may_reroute = part.mode.route == Route::Undecided && !needs_read;
+            let may_reroute = part.mode.route == Route::Undecided && !must_run_as_read;
             Span {
                 connection: part.connection,
                 replies,
@@ -58,10 +58,10 @@ impl Plan {
                 is_watch: matches!(part.job, Job::Watch(_)),
             }
         };
-        Self(parts.iter().map(span).collect())
+        Self(parts.iter().map(add_part).collect())
     }
 
-    /// Writes as many results as fit in `budget` bytes. The front end's own reads also get `status`
+    /// Writes as many replies as fit in `budget` bytes. The front end's own reads also get `status`
     /// and `node`.
     pub(super) fn answer_reads(
         self,
@@ -74,7 +74,11 @@ impl Plan {
         reply.write(MAGIC);
         let mut emit =
             |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
-        if self.0.iter().any(|span| span.connection == OWN) {
+        if self
+            .0
+            .iter()
+            .any(|span| span.connection == PROBE_CONNECTION)
+        {
             emit(Notice::Status(status), b"");
             emit(Notice::Node(node), b"");
         }
@@ -84,6 +88,7 @@ impl Plan {
             }
         }
 
+        // The first reply is always accepted, so that every request makes progress.
         let mut used = 0;
         let mut reserve = |len: usize| {
             let fits = used == 0 || used + len <= budget.min(BURST_MAX);
@@ -125,7 +130,8 @@ impl Plan {
                     emit(Notice::Long(connection), b"");
                     emit(done(0), b"");
                 }
-                // After other replies, this one may only have been crowded out.
+                // The reply was dropped. That's only an error if earlier replies didn't crowd it
+                // out.
                 None if replies.join(0..first).len() <= OVERHEAD_MAX && reserve(budget) => {
                     let error = format!(
                         "ERR the reply is longer than {budget} bytes; request less at a time"

@@ -2,23 +2,25 @@
 
 use crate::resp::{Command, read};
 
-/// Returns one read per key whose reply is as large as that of a destructive `command`. Popping a
-/// single element needs none, because space for one is always reserved.
+/// Returns reads, one per key, whose replies are as large as that of a `command` that removes data.
+/// Popping a single element needs none, because space for one is always reserved.
 pub(super) fn probes(command: &Command) -> Vec<Command> {
-    let number = |index| read::number(command.argument(index)).filter(|number| *number > 0);
+    let positive_argument =
+        |index| read::number(command.argument(index)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {
         "getdel" | "getset" | "getex" => return vec![Command::of(&[b"get", command.argument(1)])],
         "set" if command.len() > 3 && command.has(3, "get") => {
             return vec![Command::of(&[b"get", command.argument(1)])];
         }
-        "lpop" | "zpopmin" | "spop" => (1..2, number(2), false),
-        "rpop" | "zpopmax" => (1..2, number(2), true),
+        "lpop" | "zpopmin" | "spop" => (1..2, positive_argument(2), false),
+        "rpop" | "zpopmax" => (1..2, positive_argument(2), true),
         "lmpop" | "zmpop" | "blmpop" | "bzmpop" => {
             let first = if command.name.starts_with('b') { 3 } else { 2 };
-            let end = first + number(first - 1).map_or(0, |keys| command.len().min(keys as usize));
+            let end = first
+                + positive_argument(first - 1).map_or(0, |keys| command.len().min(keys as usize));
             (
                 first..end,
-                number(end + 2),
+                positive_argument(end + 2),
                 command.has(end, "right") || command.has(end, "max"),
             )
         }

@@ -4,7 +4,7 @@
 //! We therefore pin every script with `SCRIPT LOAD` and do the eviction ourselves.
 //!
 //! A server can only flush all scripts at once, so evicted ones linger until they make up half of
-//! its cache. A newer process won't have them, so we [hide](Scripts::hide_evicted) them.
+//! its cache. A restarted server wouldn't have them, so we [hide](Scripts::hide_evicted) them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(super) struct Scripts {
     shas: BTreeMap<Blob, Sha>,
     /// Scripts from `SCRIPT LOAD`.
     loaded: BTreeSet<Sha>,
-    /// Scripts from `EVAL`, with the value of `uses` at their last use.
+    /// Scripts from `EVAL`, with the use count at their last use.
     recent: BTreeMap<Sha, u64>,
     uses: u64,
 }
@@ -47,7 +47,6 @@ impl From<BTreeSet<Blob>> for Scripts {
 }
 
 impl Scripts {
-    /// Counts the scripts that clients can call.
     pub(super) fn len(&self) -> usize {
         self.loaded.len() + self.recent.len()
     }
@@ -59,20 +58,19 @@ impl Scripts {
     /// Returns the command's script, if it still has to be [added](Self::add).
     pub(super) fn missing<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
         let text = text_of(command)?;
-        let is_kept = |sha| {
+        let is_cached = |sha| {
             if command.name == "script|load" {
                 self.loaded.contains(sha)
             } else {
                 self.has(sha)
             }
         };
-        if self.shas.get(text).is_some_and(is_kept) {
+        if self.shas.get(text).is_some_and(is_cached) {
             return None;
         }
         Some(text)
     }
 
-    /// Caches a command's script once the server has loaded it.
     pub(super) fn add(&mut self, command: &Command) {
         let Some(text) = text_of(command) else { return };
         let sha = *self.shas.entry(text.into()).or_insert_with(|| sha_of(text));
@@ -112,13 +110,14 @@ impl Scripts {
         }
 
         for (index, command) in commands.iter().enumerate() {
-            let shas = match command.name {
+            let sha_positions = match command.name {
                 "evalsha" | "evalsha_ro" => 1..2,
                 "script|exists" => 2..usize::MAX,
                 _ => continue,
             };
             let is_hidden = |position, argument| {
-                shas.contains(&position) && !parse_sha(argument).is_some_and(|sha| self.has(&sha))
+                sha_positions.contains(&position)
+                    && !parse_sha(argument).is_some_and(|sha| self.has(&sha))
             };
 
             let arguments = || command.arguments().enumerate();
@@ -137,8 +136,8 @@ impl Scripts {
         visible
     }
 
-    /// Forgets the evicted scripts if they're the majority. Returns true if so, in which case the
-    /// caller must flush the server's cache and [`restore`](Self::restore) it.
+    /// Forgets the evicted scripts if they're the majority. If this returns true, the caller must
+    /// flush the server's cache and [`restore`](Self::restore) it.
     pub(super) fn purge(&mut self) -> bool {
         if self.shas.len() <= 2 * self.len() {
             return false;
@@ -151,7 +150,6 @@ impl Scripts {
         true
     }
 
-    /// Adds a `SCRIPT LOAD` for each cached script to `batch`.
     pub(super) fn restore(&self, batch: &mut Batch) {
         for (text, _) in self.shas.iter().filter(|(_, sha)| self.has(sha)) {
             batch.push(&[b"script", b"load", text]);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// These only affect encodings, notifications or diagnostics. Other parameters would do nothing, or
+/// Parameters that only affect encodings, notifications or diagnostics. Others would do nothing, or
 /// could make a replica evict keys, write files or open connections.
 const CHANGEABLE: &str = "
     hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes list-compress-depth
@@ -84,8 +84,8 @@ impl Settings {
         self.0.extend(changes.0);
     }
 
-    /// Adds the commands that apply these settings to `batch`, and returns their positions. There's
-    /// a single `CONFIG SET`, so the server accepts all its values or none.
+    /// Adds the commands that apply these settings to `batch`, and returns their positions. A
+    /// single `CONFIG SET` makes it atomic.
     pub(super) fn restore(&self, batch: &mut Batch) -> Range<usize> {
         let first = batch.len;
         let mut pairs = Vec::new();

@@ -128,6 +128,7 @@ impl State {
             && reply_size::probes(command).is_empty()
     }
 
+    /// Whether `command` may change a key that a client is blocked on.
     fn may_wake(&self, command: &Command) -> bool {
         if self.waiters.is_empty() || command.kind.is_read() {
             return false;
@@ -143,7 +144,6 @@ impl State {
                 .any(|argument| self.waiters.awaits(argument))
     }
 
-    /// Marks the scripts that a plain write calls as recently used.
     pub(super) fn touch_scripts(&mut self, parts: &[Part]) {
         for command in parts.iter().flat_map(|part| part.job.commands()) {
             self.scripts.touch(command);

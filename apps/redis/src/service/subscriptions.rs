@@ -10,9 +10,9 @@ use crate::event::{CHANNEL, PATTERN, SHARD};
 use crate::resp::{Blob, Command, write};
 use crate::server::Batch;
 
-/// Memory limit for all subscriptions, each of which counts as its name plus [`COST`].
+/// Memory limit for all subscriptions, each of which counts as its name plus [`OVERHEAD`].
 const BYTES_MAX: usize = 64 << 20;
-const COST: usize = 128;
+const OVERHEAD: usize = 128;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Subscriptions {
@@ -36,7 +36,7 @@ impl Subscriptions {
             _ => CHANNEL,
         };
         let subscribes = !command.name.contains("unsub");
-        if subscribes && self.bytes + command.bytes.len() + command.len() * COST > BYTES_MAX {
+        if subscribes && self.bytes + command.bytes.len() + command.len() * OVERHEAD > BYTES_MAX {
             return write::error(format!(
                 "ERR subscriptions exceed the limit of {BYTES_MAX} bytes; end some first"
             ));
@@ -44,9 +44,9 @@ impl Subscriptions {
 
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
         if names.is_empty()
-            && let Some(own) = self.by_owner.get(&owner)
+            && let Some(subscribed) = self.by_owner.get(&owner)
         {
-            names.extend(own[usize::from(topic)].iter().cloned());
+            names.extend(subscribed[usize::from(topic)].iter().cloned());
         }
 
         let confirm = |[channels, patterns, shards]: [usize; 3], name: Vec<u8>| {
@@ -68,21 +68,21 @@ impl Subscriptions {
             return confirm(self.counts(owner), write::null(resp3));
         }
 
-        let change = |name: &Blob| {
+        let apply = |name: &Blob| {
             self.set(owner, topic, name, subscribes, batch);
             confirm(self.counts(owner), write::bulk(name))
         };
-        names.iter().flat_map(change).collect()
+        names.iter().flat_map(apply).collect()
     }
 
     pub(super) fn remove(&mut self, owners: RangeInclusive<Owner>, batch: &mut Batch) {
-        let ended: Vec<_> = self
+        let removed: Vec<_> = self
             .by_owner
             .range(owners)
-            .map(|(owner, own)| (*owner, own.clone()))
+            .map(|(owner, names_by_topic)| (*owner, names_by_topic.clone()))
             .collect();
-        for (owner, own) in ended {
-            for (topic, names) in (0..).zip(own) {
+        for (owner, names_by_topic) in removed {
+            for (topic, names) in (0..).zip(names_by_topic) {
                 for name in &names {
                     self.set(owner, topic, name, false, batch);
                 }
@@ -92,22 +92,22 @@ impl Subscriptions {
 
     fn set(&mut self, owner: Owner, topic: u8, name: &Blob, subscribes: bool, batch: &mut Batch) {
         let slot = usize::from(topic);
-        let own = self.by_owner.entry(owner).or_default();
+        let names_by_topic = self.by_owner.entry(owner).or_default();
         let owners = self.by_name[slot].entry(name.clone()).or_default();
 
         if subscribes && owners.insert(owner) {
-            own[slot].insert(name.clone());
-            self.bytes += name.len() + COST;
+            names_by_topic[slot].insert(name.clone());
+            self.bytes += name.len() + OVERHEAD;
         } else if !subscribes && owners.remove(&owner) {
-            own[slot].remove(name);
-            self.bytes -= name.len() + COST;
+            names_by_topic[slot].remove(name);
+            self.bytes -= name.len() + OVERHEAD;
         }
 
         announce(topic, name, owners.len(), batch);
         if owners.is_empty() {
             self.by_name[slot].remove(name);
         }
-        if own.iter().all(BTreeSet::is_empty) {
+        if names_by_topic.iter().all(BTreeSet::is_empty) {
             self.by_owner.remove(&owner);
         }
     }
@@ -115,7 +115,7 @@ impl Subscriptions {
     pub(super) fn counts(&self, owner: Owner) -> [usize; 3] {
         self.by_owner
             .get(&owner)
-            .map_or([0; 3], |own| own.each_ref().map(BTreeSet::len))
+            .map_or([0; 3], |names| names.each_ref().map(BTreeSet::len))
     }
 
     /// Counts the names that have subscribers, by topic.

@@ -1,7 +1,8 @@
-//! Executes one write or callback: makes its round trips to the server, and collects the notices.
+//! Executes one write or callback, a [`Turn`]: makes its round trips to the server, and collects
+//! the notices.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Duration;
 
 use hovercraft::service::{Reply, decode, encode};
@@ -22,7 +23,7 @@ use crate::listing::Listing;
 use crate::moving::step::{Position, Step};
 use crate::notice::{FIRST, LAST, MAGIC, Notice};
 use crate::request::{BURST_MAX, DATABASES, Job, LEN_MAX, Mode, Origin, Part, Request, Watched};
-use crate::resp::{Command, Pipeline, read, write};
+use crate::resp::{Blob, Command, Pipeline, read, write};
 use crate::server::{Batch, Replies, Server};
 use crate::table::Kind;
 
@@ -34,7 +35,7 @@ pub(super) fn micros(context: &QueryContext) -> u64 {
     context.wall_clock().as_nanos() / 1000
 }
 
-/// Converts a `PEXPIRETIME` reply to the moment the key is gone, after its last millisecond.
+/// Converts a `PEXPIRETIME` reply to the first microsecond at which the key is gone.
 fn expiry_micros(millis: i64) -> Option<u64> {
     let millis = u64::try_from(millis).ok()?;
     Some((millis + 1).saturating_mul(1000))
@@ -44,24 +45,20 @@ pub(super) struct Turn<'a> {
     server: &'a mut Server,
     state: &'a mut State,
     context: Context<'a>,
-    /// The encoded notices for the reply.
     response: Vec<u8>,
     messages: BTreeMap<ClientId, Vec<u8>>,
-    /// Pub/Sub bytes sent to each front end.
+    /// Pub/Sub bytes only.
     published: BTreeMap<ClientId, usize>,
-    /// Subscribers that have missed a message.
     missed: BTreeSet<Owner>,
     /// Bytes left in the reply. Further output is sent as messages.
     pub(super) reply_budget: usize,
-    /// Bytes of output left in total.
     budget: usize,
-    /// Batches sent so far, which gives each a different seed.
+    /// Batches sent so far, added to the seed so that each gets a different one.
     batches: u64,
     /// Changed keys that clients are blocked on.
     ready: VecDeque<Key>,
-    /// Whether the keys in `ready` are being rechecked after a wake-up, rather than having changed.
-    is_revisiting: bool,
-    /// Keys whose expiry time may have changed.
+    /// Whether the ready keys are being rechecked after a wake-up, rather than having changed.
+    is_retrying: bool,
     expiring: BTreeSet<Key>,
 }
 
@@ -83,12 +80,11 @@ impl<'a> Turn<'a> {
             budget: 2 * LEN_MAX,
             batches: 0,
             ready: VecDeque::new(),
-            is_revisiting: false,
+            is_retrying: false,
             expiring: BTreeSet::new(),
         }
     }
 
-    /// Receives the replies to the oldest batch, and distributes them according to `plan`.
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
         self.record_counters(&replies);
@@ -100,14 +96,12 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Publishes notifications for expired keys.
     pub(super) fn expire(&mut self) {
         let due: Vec<_> =
             std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
         self.call_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
     }
 
-    /// Sends the collected messages, and returns the encoded reply.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.track_expiries();
 
@@ -129,6 +123,7 @@ impl<'a> Turn<'a> {
         self.response
     }
 
+    /// Looks up the expiry times that may have changed, and sets the timer for the next one.
     fn track_expiries(&mut self) {
         let keys = std::mem::take(&mut self.expiring);
         let times = self.call_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
@@ -171,6 +166,7 @@ impl<'a> Turn<'a> {
         self.server.send(batch);
     }
 
+    /// Receives the replies to the oldest batch, and handles its events.
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.budget);
         let replies = replies.unwrap_or_else(|error| {
@@ -187,7 +183,7 @@ impl<'a> Turn<'a> {
         replies
     }
 
-    /// Executes the batch that `fill` builds, and returns its result along with the replies.
+    /// Executes the batch that `fill` builds, and returns `fill`'s result along with the replies.
     fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = self.batch();
         let positions = fill(&mut batch);
@@ -226,6 +222,7 @@ impl<'a> Turn<'a> {
             .collect()
     }
 
+    /// Updates the state for something that the module saw a write do.
     fn on_event(&mut self, event: Event<'_>) {
         let state = &mut *self.state;
         let index = self.context.index();
@@ -285,7 +282,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Sends a Pub/Sub message to `owners`, which must all belong to one front end.
+    /// Sends a Pub/Sub message to `owners`, which all belong to one front end, or tells them that
+    /// they've missed it.
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
         let client = owners[0].client;
         let published = self.published.entry(client).or_default();
@@ -308,13 +306,14 @@ impl<'a> Turn<'a> {
         self.budget = self.budget.saturating_sub(output.len());
     }
 
+    /// Sends a connection's output in the reply if it fits, and as a message otherwise.
     fn done(&mut self, connection: u64, answered: usize, output: &[u8]) {
         let Some(left) = self.reply_budget.checked_sub(output.len()) else {
             let owner = Owner {
                 client: self.client(),
                 connection,
             };
-            self.post_done(owner, answered, output);
+            self.push_output_message(owner, answered, output);
             return;
         };
 
@@ -330,7 +329,7 @@ impl<'a> Turn<'a> {
         notice.emit(payload, |bytes| self.response.extend_from_slice(bytes));
     }
 
-    fn post_done(&mut self, owner: Owner, answered: usize, output: &[u8]) {
+    fn push_output_message(&mut self, owner: Owner, answered: usize, output: &[u8]) {
         let notice = Notice::Done {
             connection: owner.connection,
             answered,
@@ -351,6 +350,7 @@ impl Turn<'_> {
         if let Some(origin) = request.origin {
             self.register_origin(origin);
         }
+
         let mut parts = &request.parts[..];
         for argument in parts
             .iter()
@@ -359,7 +359,9 @@ impl Turn<'_> {
         {
             self.state.lengths.observe(argument.len());
         }
-        let step_max = if self.state.lengths.may_overflow(parts) {
+
+        // Without batching, we can stop before the replies overflow.
+        let batch_max = if self.state.lengths.may_overflow(parts) {
             0
         } else {
             usize::MAX
@@ -372,22 +374,25 @@ impl Turn<'_> {
                 continue;
             }
 
-            let plain = parts
+            let plain_count = parts
                 .iter()
-                .take(step_max)
+                .take(batch_max)
                 .take_while(|part| self.state.is_plain_job(&part.job))
                 .count();
-            if plain == 0 {
-                self.execute_part(first, step_max);
+            if plain_count == 0 {
+                self.execute_part(first, batch_max);
                 self.wake();
-            } else {
-                let mut batch = self.batch();
-                let plan = Plan::new(&parts[..plain], &self.state.scripts, &mut batch);
-                self.state.touch_scripts(&parts[..plain]);
-                self.send(batch);
-                self.complete(&plan);
+                parts = &parts[1..];
+                continue;
             }
-            parts = &parts[plain.max(1)..];
+
+            let (plain, rest) = parts.split_at(plain_count);
+            let mut batch = self.batch();
+            let plan = Plan::new(plain, &self.state.scripts, &mut batch);
+            self.state.touch_scripts(plain);
+            self.send(batch);
+            self.complete(&plan);
+            parts = rest;
         }
     }
 
@@ -396,9 +401,9 @@ impl Turn<'_> {
         self.budget < LEN_MAX + LEN_MAX / 2
     }
 
-    /// Executes one connection's job, with up to `step_max` commands per batch. 0 disables
+    /// Executes one connection's job, with up to `batch_max` commands per batch. 0 disables
     /// batching.
-    fn execute_part(&mut self, part: &Part, step_max: usize) {
+    fn execute_part(&mut self, part: &Part, batch_max: usize) {
         let &Part {
             connection, mode, ..
         } = part;
@@ -415,16 +420,16 @@ impl Turn<'_> {
                     with_error,
                 },
                 _,
-            ) => self.unblock(
-                Owner {
+            ) => {
+                let target = Owner {
                     connection,
                     ..owner
-                },
-                with_error,
-            ),
+                };
+                self.unblock(target, with_error)
+            }
             (Job::Leave, _) => {
                 self.leave(owner..=owner);
-                self.post_done(owner, 1, b"+RESET\r\n");
+                self.push_output_message(owner, 1, b"+RESET\r\n");
                 return;
             }
             (Job::Collect, _) => {
@@ -448,7 +453,7 @@ impl Turn<'_> {
                 }
             }
             (_, commands) => {
-                self.execute_commands(connection, mode, commands, step_max);
+                self.execute_commands(connection, mode, commands, batch_max);
                 return;
             }
         };
@@ -456,42 +461,44 @@ impl Turn<'_> {
         self.done(connection, 1, &output);
     }
 
-    fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], step_max: usize) {
+    /// Executes a connection's commands until the output budget is spent, batching consecutive
+    /// plain ones.
+    fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], batch_max: usize) {
         let mut commands = all;
         let mut output = Vec::new();
         while let Some(first) = commands.first()
             && !self.is_full()
         {
-            let plain = commands
+            let plain_count = commands
                 .iter()
-                .take(step_max)
+                .take(batch_max)
                 .take_while(|command| self.state.is_plain_command(command))
                 .count();
-            let mut step = &commands[..plain.max(1)];
+            let mut chunk = &commands[..plain_count.max(1)];
 
             let refusal = self
-                .load_scripts(step)
+                .load_scripts(chunk)
                 .or_else(|| self.refuse_long_reply(mode, first));
             if let Some(refusal) = refusal {
                 output.extend(refusal);
             } else {
-                let visible = self.state.scripts.hide_evicted(step);
+                let visible = self.state.scripts.hide_evicted(chunk);
                 let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
                 let positions = replies.answered(positions);
-                step = &step[..positions.len()];
+                chunk = &chunk[..positions.len()];
 
-                let step_output = replies.join(positions);
+                let chunk_output = replies.join(positions);
                 self.record_counters(&replies);
-                self.spend(step_output);
-                if step_max == 0 {
-                    self.state.lengths.observe_unbatched(step_output.len());
+                self.spend(chunk_output);
+                if batch_max == 0 {
+                    self.state.lengths.observe_unbatched(chunk_output.len());
                 }
-                output.extend_from_slice(step_output);
+                output.extend_from_slice(chunk_output);
             }
 
-            self.track_scripts(step);
+            self.track_scripts(chunk);
             self.wake();
-            commands = &commands[step.len()..];
+            commands = &commands[chunk.len()..];
         }
         self.done(connection, all.len() - commands.len(), &output);
     }
@@ -519,14 +526,15 @@ impl Turn<'_> {
         )))
     }
 
+    /// Executes a transaction unless a watched key has changed, and returns the reply to `EXEC`.
     fn transact(&mut self, mode: Mode, commands: &[Command], watched: &[Watched]) -> Vec<u8> {
-        let exist = self.call_each(
+        let exists_replies = self.call_each(
             b"exists",
             watched.iter().map(|watched| (watched.db, &*watched.key)),
         );
         let existence_changed = watched
             .iter()
-            .zip(exist)
+            .zip(exists_replies)
             .any(|(watched, count)| watched.existed != (count == 1));
         if existence_changed || self.state.changes.affect(watched) {
             return write::null_array(mode.resp3);
@@ -551,8 +559,8 @@ impl Turn<'_> {
         replies.get(exec).to_vec()
     }
 
-    /// Adds any new scripts to the [cache](super::scripts). Stops at the first that crashes the
-    /// server and returns its error, because every crash costs a recovery.
+    /// Adds any new scripts to the [cache](super::scripts). If one crashes the server, stops and
+    /// returns its error, because every crash costs a recovery.
     fn load_scripts(&mut self, commands: &[Command]) -> Option<Vec<u8>> {
         if self.state.scripts.purge() {
             let mut batch = self.batch();
@@ -579,8 +587,8 @@ impl Turn<'_> {
         None
     }
 
-    /// If `commands` flushed the scripts, repeats the last flush, clears our cache, and reloads the
-    /// scripts that came after it.
+    /// Brings our cache in line after a `SCRIPT FLUSH` in `commands`: repeats the last flush, and
+    /// reloads the scripts that came after it.
     fn track_scripts(&mut self, commands: &[Command]) {
         for (index, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
@@ -595,6 +603,7 @@ impl Turn<'_> {
         self.ask(0, &command.arguments().collect::<Vec<_>>())
     }
 
+    /// Executes a command that changes a replicated setting, and returns its reply.
     fn configure(&mut self, command: &Command) -> Vec<u8> {
         if command.name == "config|resetstat" {
             self.state.totals.reset(self.context.index());
@@ -629,7 +638,6 @@ impl Turn<'_> {
         reply
     }
 
-    /// Merges a front end's report, and replies with its peers and the totals.
     fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
         let peers = self
             .state
@@ -642,8 +650,11 @@ impl Turn<'_> {
         let mut totals = self.state.totals.counts().clone();
         // Not `state.micros`, which follows the source during an import.
         let now = micros(&self.context);
-        let began = *self.state.began.get_or_insert(now);
-        totals.add("uptime_in_seconds", now.saturating_sub(began) / 1_000_000);
+        let started_at = *self.state.began.get_or_insert(now);
+        totals.add(
+            "uptime_in_seconds",
+            now.saturating_sub(started_at) / 1_000_000,
+        );
         let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
         for (name, count) in names.iter().zip(self.state.subscriptions.names()) {
             totals.add(name, count as u64);
@@ -664,10 +675,10 @@ impl Turn<'_> {
         };
 
         let key = self.context.client_key();
-        for earlier in self.state.front_ends.register(client, origin, key) {
+        for predecessor in self.state.front_ends.register(client, origin, key) {
             // If that process is still running, its clients need to find out.
-            self.post(earlier, &Notice::Replaced, b"");
-            self.end_session(earlier);
+            self.post(predecessor, &Notice::Replaced, b"");
+            self.end_session(predecessor);
         }
     }
 
@@ -705,10 +716,9 @@ impl Turn<'_> {
             &Notice::Subscribed(owner.connection, counts),
             b"",
         );
-        self.post_done(owner, 1, &output);
+        self.push_output_message(owner, 1, &output);
     }
 
-    /// Cancels the blocked commands, subscriptions and uploads of `owners`.
     fn leave(&mut self, owners: RangeInclusive<Owner>) {
         self.state.uploads.remove(&owners);
         for id in self.state.waiters.of(owners.clone()) {
@@ -723,19 +733,18 @@ impl Turn<'_> {
 }
 
 /// Timer that resumes serving blocked connections after an entry has spent its budget.
-const RESUME: u64 = u64::MAX;
+const RESUME_TIMER: u64 = u64::MAX;
 /// Gives front ends time to consume the replies so far.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
 /// Timer that lets other connections take the elements that a front end hasn't collected in time.
-const OVERDUE: u64 = u64::MAX - 1;
+const WAKE_UP_TIMER: u64 = u64::MAX - 1;
 
-/// Blocking commands. They run inside a transaction, where they return null instead of waiting, and
-/// run again when one of their keys changes.
-///
-/// One that removes an element only runs during a request from its own front end, which proves that
-/// it's alive. See [`wake_ups`](super::wake_ups).
+/// Blocking commands. We run them inside a transaction, where they return null instead of waiting,
+/// and retry when one of their keys changes. See [`wake_ups`](super::wake_ups) for those that
+/// belong to other front ends.
 impl Turn<'_> {
-    /// Returns the command's reply, or `None` if it blocks.
+    /// Executes a blocking command. Returns its reply, or queues it and returns `None` if it has to
+    /// wait.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.attempt(mode, command);
         if !read::is_null(&reply) {
@@ -746,7 +755,7 @@ impl Turn<'_> {
         };
 
         if command.name == "xread" {
-            waiter.command = self.with_last_ids(&waiter);
+            waiter.command = self.resolve_last_ids(&waiter);
         }
         let Some(id) = self.state.waiters.insert(waiter) else {
             return Some(write::error(format!(
@@ -773,7 +782,7 @@ impl Turn<'_> {
     }
 
     /// Resolves each `$` in an `XREAD` to its stream's current last id.
-    fn with_last_ids(&mut self, waiter: &Waiter) -> Command {
+    fn resolve_last_ids(&mut self, waiter: &Waiter) -> Command {
         let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
         for (key, id) in waiter
             .keys()
@@ -782,6 +791,7 @@ impl Turn<'_> {
         {
             let info = self.ask(waiter.mode.db, &[b"xinfo", b"stream", key]);
             let lines = info.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+            // The id follows the field's name and its own length line.
             *id = lines
                 .skip_while(|line| line != b"last-generated-id")
                 .nth(2)
@@ -794,81 +804,93 @@ impl Turn<'_> {
     /// Serves the connections blocked on changed keys, oldest first. That may change further keys.
     fn wake(&mut self) {
         while let Some((db, key)) = self.ready.pop_front() {
-            let mut last = 0;
-            let mut known_type = None;
-            while let Some((id, waiter)) = self.state.waiters.next(db, &key, last) {
-                if self.is_full() {
-                    self.ready.clear();
-                    self.set_timer(RESUME, RESUME_AFTER);
-                    return;
-                }
-                last = id;
-                if self.state.import.forbids(&waiter.command) {
-                    continue;
-                }
-
-                let waiter = waiter.clone();
-                let name = waiter.command.name;
-                let is_group = name == "xreadgroup";
-                let key_type = known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key]));
-                if key_type != waiter.wanted_type() {
-                    if is_group {
-                        let error = write::error("UNBLOCKED the stream key no longer exists");
-                        self.release(id, Some(error));
-                    }
-                    continue;
-                }
-
-                let front_end = waiter.owner.client;
-                if front_end != self.client() && name != "xread" {
-                    // A stream's type doesn't say whether a group has new entries, so we wake all
-                    // front ends together, but only once per change.
-                    let is_due = !(is_group && self.is_revisiting);
-                    let has_turn = is_due && self.wake_up(front_end, (db, key.clone()));
-                    if has_turn && !is_group {
-                        break;
-                    }
-                    continue;
-                }
-
-                let reply = self.attempt(waiter.mode, &waiter.for_key(&key));
-                if !read::is_null(&reply) {
-                    known_type = None;
-                    self.release(id, Some(reply));
-                }
+            if self.serve_waiters_on(db, &key).is_break() {
+                self.ready.clear();
+                self.set_timer(RESUME_TIMER, RESUME_AFTER);
+                return;
             }
         }
     }
 
-    /// Tells `front_end` that `key` has elements for it. Returns whether it's still its turn.
-    fn wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
+    /// Retries the commands blocked on one key. Breaks if the output budget is spent.
+    fn serve_waiters_on(&mut self, db: u8, key: &Blob) -> ControlFlow<()> {
+        let mut last_id = 0;
+        let mut cached_type = None;
+        while let Some((id, waiter)) = self.state.waiters.next(db, key, last_id) {
+            if self.is_full() {
+                return ControlFlow::Break(());
+            }
+            last_id = id;
+            if self.state.import.forbids(&waiter.command) {
+                continue;
+            }
+
+            let waiter = waiter.clone();
+            let name = waiter.command.name;
+            let is_group_read = name == "xreadgroup";
+            let key_type = cached_type.get_or_insert_with(|| self.ask(db, &[b"type", key]));
+            if key_type != waiter.wanted_type() {
+                if is_group_read {
+                    let error = write::error("UNBLOCKED the stream key no longer exists");
+                    self.release(id, Some(error));
+                }
+                continue;
+            }
+
+            // Another front end may be dead, so it has to collect elements itself. `XREAD` removes
+            // none.
+            let front_end = waiter.owner.client;
+            if front_end != self.client() && name != "xread" {
+                // We can't tell whether a group has new entries, so we wake all its front ends
+                // together, but only once per change.
+                let should_wake = !(is_group_read && self.is_retrying);
+                let has_priority = should_wake && self.send_wake_up(front_end, (db, key.clone()));
+                if has_priority && !is_group_read {
+                    break;
+                }
+                continue;
+            }
+
+            let reply = self.attempt(waiter.mode, &waiter.for_key(key));
+            if !read::is_null(&reply) {
+                cached_type = None;
+                self.release(id, Some(reply));
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Tells `front_end` that `key` has elements for it. Returns whether it still has priority.
+    fn send_wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
         if self.state.wake_ups.add(front_end, key, self.context.now()) {
             self.post(front_end, &Notice::WakeUp, b"");
-            self.await_next_turn();
+            self.schedule_wake_up_timeout();
         }
-        self.state.wake_ups.has_turn(front_end, self.context.now())
+        self.state
+            .wake_ups
+            .has_priority(front_end, self.context.now())
     }
 
-    /// Retries the commands blocked on `keys`, once a wake-up is answered, overdue or its session
-    /// ends.
+    /// Retries the commands blocked on `keys`, after their wake-up was answered, expired or lost
+    /// its session.
     fn revisit(&mut self, keys: BTreeSet<Key>) {
         self.ready.extend(keys);
-        self.is_revisiting = true;
+        self.is_retrying = true;
         self.wake();
-        self.is_revisiting = false;
-        self.await_next_turn();
+        self.is_retrying = false;
+        self.schedule_wake_up_timeout();
     }
 
-    fn await_next_turn(&mut self) {
-        match self.state.wake_ups.next_end(self.context.now()) {
-            Some(end) => self.set_timer(OVERDUE, end.since(self.context.now())),
-            None => _ = self.context.cancel_timer(OVERDUE),
+    fn schedule_wake_up_timeout(&mut self) {
+        match self.state.wake_ups.next_deadline(self.context.now()) {
+            Some(end) => self.set_timer(WAKE_UP_TIMER, end.since(self.context.now())),
+            None => _ = self.context.cancel_timer(WAKE_UP_TIMER),
         }
     }
 
-    pub(super) fn time_out(&mut self, id: u64) {
+    pub(super) fn on_timer(&mut self, id: u64) {
         match id {
-            OVERDUE => {
+            WAKE_UP_TIMER => {
                 let keys = self
                     .state
                     .wake_ups
@@ -877,7 +899,7 @@ impl Turn<'_> {
                     .collect();
                 self.revisit(keys);
             }
-            RESUME => {
+            RESUME_TIMER => {
                 self.ready.extend(self.state.waiters.keys());
                 self.wake();
             }
@@ -885,7 +907,6 @@ impl Turn<'_> {
         }
     }
 
-    /// Executes `CLIENT UNBLOCK`, and returns its reply.
     fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
         let ids = self.state.waiters.of(owner..=owner);
         for id in &ids {
@@ -907,7 +928,7 @@ impl Turn<'_> {
         if let Some(waiter) = self.state.waiters.remove(id) {
             let reply = reply.unwrap_or_else(|| write::null_array(waiter.mode.resp3));
             self.spend(&reply);
-            self.post_done(waiter.owner, 1, &reply);
+            self.push_output_message(waiter.owner, 1, &reply);
         }
     }
 }
@@ -920,7 +941,6 @@ const HAS_COPY: &str =
     "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
 const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 
-/// Why an import step failed.
 enum Stop {
     /// The step had no effect.
     Refused(&'static str),
@@ -954,6 +974,7 @@ impl Turn<'_> {
         }
     }
 
+    /// Validates an importer's step against the state of the import, and executes it.
     fn step(&mut self, token: u64, step: Step) -> Result<(), Stop> {
         let client = self.context.client();
         let import = &mut self.state.import;
@@ -998,7 +1019,7 @@ impl Turn<'_> {
             }
             Step::Finish if import.position().is_some() => {
                 import.end();
-                self.wake_all();
+                self.serve_all_waiters();
             }
             Step::Finish => {
                 return Err(Stop::Refused(
@@ -1011,12 +1032,13 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Runs a read batch, to avoid the module's deterministic commands, which read all keys. The
-    /// caller may only use results that are the same on all replicas.
+    /// Like [`run`](Self::run), but as a read, to avoid the module's deterministic commands, which
+    /// visit all keys. The caller may only use results that are the same on all replicas.
     fn inspect<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = Batch::new(self.state.micros, 0, false);
         let positions = fill(&mut batch);
-        // Replicas run different numbers of these, so they mustn't affect later seeds.
+        // Bypass `send`: replicas run different numbers of these, so they mustn't affect later
+        // seeds.
         self.server.send(batch);
         (positions, self.receive())
     }
@@ -1037,6 +1059,7 @@ impl Turn<'_> {
                 .any(|position| !read::is_null(replies.get(position)))
     }
 
+    /// Replaces the server's data with the uploaded file.
     fn load(&mut self, position: Option<Position>) {
         let file = self.state.import.load(position);
         self.advance_clock(0);
@@ -1053,12 +1076,11 @@ impl Turn<'_> {
                 self.find_expiries(db);
             }
         }
-        self.wake_all();
+        self.serve_all_waiters();
     }
 
-    /// Scans a database, and records the expiry time of every key.
     fn find_expiries(&mut self, db: u8) {
-        // A page may have large keys, and replicas mustn't drop different pages.
+        // Lift the budget, or replicas could drop different pages with large keys.
         let budget = std::mem::replace(&mut self.budget, usize::MAX);
         let mut cursor = b"0".to_vec();
         loop {
@@ -1093,7 +1115,8 @@ impl Turn<'_> {
 
     /// Executes writes from the replication stream. The error names the first that failed.
     fn replicate(&mut self, commands: &[Replicated]) -> Result<(), String> {
-        // The source has already executed these, so we can't undo one over the size of its reply.
+        // The source has already executed these, so lift the budget: we can't undo one because of
+        // its reply's size.
         let budget = std::mem::replace(&mut self.budget, usize::MAX);
         let result = self.replicate_batches(commands);
         self.budget = budget;
@@ -1131,13 +1154,12 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Advances a copy's clock to `source_micros`, and refreshes the time that commands see.
     fn advance_clock(&mut self, source_micros: u64) {
         self.state.import.advance(source_micros);
         self.state.micros = self.state.import.clock(micros(&self.context));
     }
 
-    fn wake_all(&mut self) {
+    fn serve_all_waiters(&mut self) {
         self.advance_clock(0);
         self.ready.extend(self.state.waiters.keys());
         self.wake();
@@ -1151,13 +1173,15 @@ impl Turn<'_> {
         self.state.import.end();
     }
 
-    /// Enforces read-only mode. Rejects transactions that write and parts that start with a write,
-    /// and truncates other parts before their first one, so the front end resends the rest.
+    /// Keeps the cluster read-only during an import. Rejects transactions that write and parts that
+    /// start with a write. Other parts are cut before their first write, and the front end resends
+    /// the rest.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let commands = part.job.commands();
             let import = &self.state.import;
-            let Some(allowed) = commands.iter().position(|command| import.forbids(command)) else {
+            let Some(first_write) = commands.iter().position(|command| import.forbids(command))
+            else {
                 return true;
             };
 
@@ -1167,7 +1191,7 @@ impl Turn<'_> {
                 ));
                 self.done(part.connection, 1, &error);
                 false
-            } else if allowed == 0 {
+            } else if first_write == 0 {
                 let count = commands
                     .iter()
                     .take_while(|command| import.forbids(command))
@@ -1179,7 +1203,7 @@ impl Turn<'_> {
                 );
                 false
             } else {
-                part.job = Job::Commands(Pipeline::Many(commands[..allowed].to_vec()));
+                part.job = Job::Commands(Pipeline::Many(commands[..first_write].to_vec()));
                 true
             }
         });

@@ -24,15 +24,15 @@ impl Uploads {
         client: Option<ClientId>,
         piece: &[u8],
     ) -> Result<Option<Blob>, &'static str> {
-        const BROKEN: &str = "a piece of the request is missing; send it again";
+        const MISSING_PIECE: &str = "a piece of the request is missing; send it again";
 
         let Piece {
             connection,
             offset,
             bytes,
-        } = decode(piece).map_err(|_| BROKEN)?;
+        } = decode(piece).map_err(|_| MISSING_PIECE)?;
         let owner = Owner {
-            client: client.ok_or(BROKEN)?,
+            client: client.ok_or(MISSING_PIECE)?,
             connection,
         };
 
@@ -41,7 +41,7 @@ impl Uploads {
             _ => Blob::default(),
         };
         if request.len() != offset || offset + bytes.len() > LEN_MAX {
-            return Err(BROKEN);
+            return Err(MISSING_PIECE);
         }
 
         request.0.extend_from_slice(&bytes);
@@ -49,8 +49,8 @@ impl Uploads {
             return Ok(Some(request));
         }
 
-        let others: usize = self.0.values().map(|upload| upload.len()).sum();
-        if others + request.len() > BYTES_MAX {
+        let others_len: usize = self.0.values().map(|upload| upload.len()).sum();
+        if others_len + request.len() > BYTES_MAX {
             return Err("too many long commands arrive at once; try later");
         }
         self.0.insert(owner, request);

@@ -11,9 +11,10 @@ use crate::request::Mode;
 use crate::resp::{Blob, Command, read};
 use crate::table::is_keyword;
 
-/// Memory limit for all blocked commands, each of which counts as its size plus [`COST`] per key.
+/// Memory limit for all blocked commands, each of which counts as its size plus [`OVERHEAD`] per
+/// key.
 pub(super) const BYTES_MAX: usize = 64 << 20;
-const COST: usize = 256;
+const OVERHEAD: usize = 256;
 
 /// A connection, qualified by its front end's session.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -38,33 +39,16 @@ impl Waiter {
     pub(super) fn new(owner: Owner, mode: Mode, command: Command) -> Option<(Self, Duration)> {
         let arguments: Vec<_> = command.arguments().collect();
         let last = arguments.len() - 1;
-        let seconds = |index: usize| {
-            let millis = str::from_utf8(arguments[index]).ok()?.parse::<f64>().ok()? * 1000.0;
-            Some(millis.ceil() as i64)
+        let timeout_at = |index: usize| {
+            let seconds: f64 = str::from_utf8(arguments[index]).ok()?.parse().ok()?;
+            Some((seconds * 1000.0).ceil() as i64)
         };
 
         let (keys, millis) = match command.name {
-            "blmove" | "brpoplpush" => (1..2, seconds(last)?),
-            "blmpop" | "bzmpop" => (3..3 + read::number(arguments[2])? as usize, seconds(1)?),
-            "xread" | "xreadgroup" => {
-                let mut index = 1;
-                let mut millis = None;
-                while !is_keyword(arguments.get(index)?, "streams") {
-                    let option = arguments[index];
-                    if is_keyword(option, "block") {
-                        millis = read::number(arguments.get(index + 1)?);
-                    }
-                    index += if is_keyword(option, "group") {
-                        3
-                    } else if is_keyword(option, "noack") {
-                        1
-                    } else {
-                        2
-                    };
-                }
-                (index + 1..index + 1 + (last - index) / 2, millis?)
-            }
-            _ => (1..last, seconds(last)?),
+            "blmove" | "brpoplpush" => (1..2, timeout_at(last)?),
+            "blmpop" | "bzmpop" => (3..3 + read::number(arguments[2])? as usize, timeout_at(1)?),
+            "xread" | "xreadgroup" => parse_stream_read(&arguments)?,
+            _ => (1..last, timeout_at(last)?),
         };
 
         // More than 30 years would overflow log time.
@@ -99,20 +83,46 @@ impl Waiter {
         let all: Vec<_> = self.command.arguments().collect();
         let mut rest = &all[self.keys.end..];
         if self.command.name.starts_with('x') {
-            let stream = self.keys().position(|own| own == key).unwrap_or(0);
+            // Keep only this stream's id.
+            let stream = self.keys().position(|other| other == key).unwrap_or(0);
             rest = &rest[stream..][..1];
         }
 
         let mut arguments = [&all[..self.keys.start], &[key], rest].concat();
         if self.command.name.ends_with("mpop") {
+            // `numkeys`
             arguments[2] = b"1";
         }
         Command::of(&arguments)
     }
 
     fn cost(&self) -> usize {
-        self.command.bytes.len() + self.keys.len() * COST
+        self.command.bytes.len() + self.keys.len() * OVERHEAD
     }
+}
+
+/// Returns the key positions and the `BLOCK` milliseconds of an `XREAD` or `XREADGROUP`.
+fn parse_stream_read(arguments: &[&[u8]]) -> Option<(Range<usize>, i64)> {
+    let mut index = 1;
+    let mut millis = None;
+    while !is_keyword(arguments.get(index)?, "streams") {
+        let option = arguments[index];
+        if is_keyword(option, "block") {
+            millis = read::number(arguments.get(index + 1)?);
+        }
+        index += if is_keyword(option, "group") {
+            3
+        } else if is_keyword(option, "noack") {
+            1
+        } else {
+            2
+        };
+    }
+
+    // `STREAMS` is followed by the keys, and then an id for each.
+    let first_key = index + 1;
+    let key_count = (arguments.len() - first_key) / 2;
+    Some((first_key..first_key + key_count, millis?))
 }
 
 /// Ids count up from 1 in order of arrival, and double as the ids of the timeout timers.
@@ -171,7 +181,6 @@ impl Waiters {
         self.by_key.contains_key(key)
     }
 
-    /// Returns the oldest waiter on `key` with an id above `after`.
     pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
         let &(_, id) = self
             .by_key
@@ -185,7 +194,6 @@ impl Waiters {
         self.by_owner.range(owners).map(|(_, id)| *id).collect()
     }
 
-    /// Returns every awaited (database, key).
     pub(super) fn keys(&self) -> BTreeSet<(u8, Blob)> {
         self.by_key
             .iter()

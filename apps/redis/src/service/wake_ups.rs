@@ -1,11 +1,11 @@
-//! Unanswered wake-ups.
+//! Wake-ups, which keep a dead front end from swallowing elements.
 //!
 //! The only front end known to be alive is the one whose request is executing, so only its blocked
-//! clients are given elements. Any other gets a *wake-up*, and collects them with its own request.
-//! A dead one never does, so no element is lost.
+//! clients are given elements. Any other gets a *wake-up*, and collects them with a request of its
+//! own.
 //!
-//! To keep blocked clients in order, a woken front end has priority (its *turn*) for [`TIMEOUT`].
-//! After that, later clients overtake it until it answers.
+//! To keep blocked clients in order, a woken front end has priority for [`TIMEOUT`]. After that,
+//! later clients overtake it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,8 +19,8 @@ const TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 struct WakeUp {
-    /// The end of the front end's turn, in nanoseconds of log time.
-    turn_end: u64,
+    /// In nanoseconds of log time.
+    priority_until: u64,
     keys: BTreeSet<Key>,
 }
 
@@ -31,36 +31,34 @@ impl WakeUps {
     /// Records that `key` has elements for `client`. Returns whether to send it a wake-up.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
         let wake_up = self.0.entry(client).or_insert(WakeUp {
-            turn_end: (now + TIMEOUT).as_nanos(),
+            priority_until: (now + TIMEOUT).as_nanos(),
             keys: BTreeSet::new(),
         });
         wake_up.keys.insert(key) && wake_up.keys.len() == 1
     }
 
-    pub(super) fn has_turn(&self, client: ClientId, now: Instant) -> bool {
+    pub(super) fn has_priority(&self, client: ClientId, now: Instant) -> bool {
         self.0
             .get(&client)
-            .is_some_and(|wake_up| now.as_nanos() < wake_up.turn_end)
+            .is_some_and(|wake_up| now.as_nanos() < wake_up.priority_until)
     }
 
-    /// Removes a front end's wake-up, and returns its keys.
     pub(super) fn remove(&mut self, client: ClientId) -> BTreeSet<Key> {
         self.0.remove(&client).unwrap_or_default().keys
     }
 
-    /// Returns the keys of the front ends whose turn is over.
+    /// Returns the keys of the front ends whose priority has expired.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
         self.0
             .values()
-            .filter(move |wake_up| wake_up.turn_end <= now.as_nanos())
+            .filter(move |wake_up| wake_up.priority_until <= now.as_nanos())
             .flat_map(|wake_up| &wake_up.keys)
     }
 
-    /// Returns when the next turn ends.
-    pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         self.0
             .values()
-            .map(|wake_up| Instant::from_nanos(wake_up.turn_end))
+            .map(|wake_up| Instant::from_nanos(wake_up.priority_until))
             .filter(|end| *end > now)
             .min()
     }

@@ -1,18 +1,15 @@
 //! The replicated state of an import. A `Turn` executes its steps.
 //!
-//! # Atomicity
 //! The RDB file goes through the log into a [`Staged`] file on every node, and a single entry then
 //! makes every server load it. Clients can't write until the import ends.
 //!
-//! # Files that Redis rejects
 //! A corrupt file and a lack of memory both just kill the server, so no write may depend on whether
 //! loading works. The importer first has one node test-load the file in a read. A node that fails
 //! after that has a local problem, and stops.
 //!
-//! # The clock of a copy
-//! The source may extend a key's lifetime just before it expires, and the key must still exist when
-//! that reaches us. A copy therefore runs on the source's clock as of the stream position, even for
-//! reads. That clock stops while no importer is running.
+//! A *copy* of a running Redis uses the source's clock as of the stream position, even for reads,
+//! because the source may extend a key's lifetime just before it expires. That clock stops while no
+//! importer is running.
 
 mod staged;
 mod stream;
@@ -34,16 +31,14 @@ pub(super) const REPLACED: &str = "this import has ended: another `hovercraft re
                                    importer for too long";
 
 /// The copy's earliest time in microseconds since 1970, at which no key has expired.
-const EARLIEST: u64 = 1_000_000;
+const EARLIEST_MICROS: u64 = 1_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Copy, Debug)]
 struct Importer {
     token: u64,
-    /// The session that it last used.
     client: Option<ClientId>,
 }
 
-/// How far a copy of a running Redis has got.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 struct Replica {
     position: Position,
@@ -53,7 +48,7 @@ struct Replica {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Import {
     importer: Option<Importer>,
-    /// The token of the latest `Begin`, which outlives the importer's session.
+    /// Outlives the importer's session.
     last_token: Option<u64>,
     staged: Staged,
     copy: Option<Replica>,
@@ -76,19 +71,19 @@ impl Import {
             && !CHANGE_NO_DATA.split(' ').any(|name| name == command.name)
     }
 
-    /// Returns the stream position, if the data is a copy of a running Redis.
     pub(super) fn position(&self) -> Option<&Position> {
         self.copy.as_ref().map(|copy| &copy.position)
     }
 
-    /// Returns the time for the server, in microseconds since 1970: the cluster's `agreed` time, or
-    /// a copy's own clock if that's earlier.
-    pub(super) fn clock(&self, agreed: u64) -> u64 {
-        self.position()
-            .map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
+    /// Returns the time that the server should see: the cluster's, or a copy's if that's earlier.
+    /// All are in microseconds since 1970.
+    pub(super) fn clock(&self, cluster_micros: u64) -> u64 {
+        match self.position() {
+            Some(position) => position.micros.max(EARLIEST_MICROS).min(cluster_micros),
+            None => cluster_micros,
+        }
     }
 
-    /// Advances a copy's clock to the source's time `micros`.
     pub(super) fn advance(&mut self, micros: u64) {
         if let Some(Replica { position, .. }) = &mut self.copy {
             position.micros = position.micros.max(micros);
@@ -103,7 +98,6 @@ impl Import {
         &mut self.staged
     }
 
-    /// Starts or takes over an import, which from now on only accepts `token`.
     pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
         self.importer = Some(Importer { token, client });
         self.staged = Staged::default();
@@ -142,20 +136,20 @@ impl Import {
         std::mem::take(&mut self.staged)
     }
 
-    /// Whether `len` bytes that stop at `end` start exactly at the current position.
+    /// Whether the `len` bytes before `end` directly follow the current position.
     pub(super) fn is_next(&self, len: usize, end: &Position) -> bool {
         self.position()
             .is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
     }
 
-    /// Adds the [next](Self::is_next) bytes of the stream, and returns the commands they complete.
-    ///
-    /// The position advances to `end` but keeps its time, because these commands predate `end`'s.
+    /// Adds the [next](Self::is_next) bytes of the stream, and returns the commands that they
+    /// complete. The position advances to `end` but keeps its time, because these commands are
+    /// older.
     pub(super) fn feed(
         &mut self,
         bytes: &[u8],
         end: &Position,
-        agreed: u64,
+        cluster_micros: u64,
     ) -> Result<Vec<Replicated>, String> {
         let Some(Replica { position, stream }) = &mut self.copy else {
             return Ok(Vec::new());
@@ -164,17 +158,15 @@ impl Import {
             micros: position.micros,
             ..end.clone()
         };
-        stream.feed(bytes, agreed)
+        stream.feed(bytes, cluster_micros)
     }
 
     pub(super) fn end(&mut self) {
         *self = Self::default();
     }
 
-    /// If `client` was importing, discards its upload and ends the import.
-    ///
-    /// A copy stays read-only instead, because a write would make it diverge from the source and
-    /// prevent resuming.
+    /// If `client` was importing, discards its upload and ends the import. A copy stays read-only
+    /// instead, because a write would make it diverge from the source and prevent resuming.
     pub(super) fn session_closed(&mut self, client: ClientId) {
         if self
             .importer

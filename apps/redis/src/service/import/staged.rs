@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
-use super::EARLIEST;
+use super::EARLIEST_MICROS;
 use crate::moving::Directory;
 use crate::request::{DATABASES, PIECE_LEN};
 use crate::resp::read;
@@ -19,8 +19,8 @@ use crate::server::{Batch, Server};
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Staged {
     len: u64,
-    /// A write error is kept for the test load to report. A full disk mustn't stop the node here,
-    /// because all nodes may have the same problem.
+    /// A write error is kept for the test load to report, rather than stopping the node, because
+    /// all nodes may have a full disk.
     #[serde(skip)]
     file: Option<Result<Arc<File>, String>>,
     /// Caches the test load, which is slow enough for the client to retransmit its request.
@@ -51,7 +51,6 @@ impl Staged {
         self.verdict.take();
     }
 
-    /// Refills the file after deserialization.
     pub(in crate::service) fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
         let len = std::mem::take(self).len;
         let mut buffer = vec![0; PIECE_LEN];
@@ -63,7 +62,7 @@ impl Staged {
         Ok(())
     }
 
-    /// Reading fails if this node couldn't store the file.
+    /// Returns a reader for the file, which fails if this node couldn't store it.
     pub(in crate::service) fn reader(&self) -> impl Read + '_ {
         Reader {
             staged: self,
@@ -76,14 +75,14 @@ impl Staged {
     pub(super) fn test_load(&self) -> &Result<u64, String> {
         let load = || {
             let mut server = Server::start(0)?;
-            server.restore(&mut self.reader(), Batch::new(EARLIEST, 0, true))?;
+            server.restore(&mut self.reader(), Batch::new(EARLIEST_MICROS, 0, true))?;
 
-            let mut batch = Batch::new(EARLIEST, 0, false);
-            let count = |db| {
+            let mut batch = Batch::new(EARLIEST_MICROS, 0, false);
+            let push_dbsize = |db| {
                 batch.select(db);
                 batch.push(&[b"dbsize"])
             };
-            let positions: Vec<_> = (0..DATABASES).map(count).collect();
+            let positions: Vec<_> = (0..DATABASES).map(push_dbsize).collect();
             server.send(batch);
 
             let replies = server.receive(usize::MAX)?;

@@ -13,12 +13,11 @@ use crate::table::{Kind, Spec, is_keyword};
 /// Size limit for a command or transaction, like `client-query-buffer-limit`.
 const HELD_MAX: usize = 1 << 30;
 /// Overhead in bytes charged for each command in a transaction.
-const COST: usize = 64;
+const OVERHEAD: usize = 64;
 
 /// Writes that Redis 7.4 and later propagate, but that aren't in the command table.
-const NEWER: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex msetex xackdel xdelex";
+const NEWER_WRITES: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex msetex xackdel xdelex";
 
-/// A write from the replication stream.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(in crate::service) struct Replicated {
     db: u8,
@@ -35,8 +34,7 @@ impl Replicated {
         read::strings(&self.command).collect()
     }
 
-    /// Returns a lower bound on when the source ran it, in microseconds since 1970, or 0 if
-    /// unknown.
+    /// When the source ran it at the earliest, in microseconds since 1970. 0 if unknown.
     pub(in crate::service) fn micros(&self) -> u64 {
         self.micros
     }
@@ -45,15 +43,26 @@ impl Replicated {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 struct Transaction {
     commands: Vec<Replicated>,
-    /// Size in bytes, including [`COST`].
+    /// Size in bytes, including [`OVERHEAD`].
     cost: usize,
 }
 
-/// Holds the input that can't be executed yet.
+impl Transaction {
+    fn push(&mut self, write: Replicated, held_max: usize) -> Result<(), String> {
+        self.cost += write.command.len() + OVERHEAD;
+        if self.cost > held_max {
+            return Err(format!(
+                "a transaction of the source is longer than {held_max} bytes"
+            ));
+        }
+        self.commands.push(write);
+        Ok(())
+    }
+}
+
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Stream {
     db: u8,
-    /// The start of a partial command.
     incomplete: Blob,
     parser: Parser,
     transaction: Option<Transaction>,
@@ -61,15 +70,19 @@ pub(in crate::service) struct Stream {
 
 impl Stream {
     /// Adds input and returns the completed commands, never splitting a transaction. Relative
-    /// expiry times are resolved against `agreed`, in microseconds since 1970.
-    pub(super) fn feed(&mut self, bytes: &[u8], agreed: u64) -> Result<Vec<Replicated>, String> {
-        self.feed_within(bytes, agreed, HELD_MAX)
+    /// expiry times are resolved against `now_micros`.
+    pub(super) fn feed(
+        &mut self,
+        bytes: &[u8],
+        now_micros: u64,
+    ) -> Result<Vec<Replicated>, String> {
+        self.feed_within(bytes, now_micros, HELD_MAX)
     }
 
     fn feed_within(
         &mut self,
         bytes: &[u8],
-        agreed: u64,
+        now_micros: u64,
         held_max: usize,
     ) -> Result<Vec<Replicated>, String> {
         // These conversions don't copy, which keeps the cost of a large value linear.
@@ -85,40 +98,21 @@ impl Stream {
                 .to_ascii_lowercase();
             match (&*name, &arguments[..]) {
                 ("ping" | "replconf" | "script", _) => {}
-                ("select", [_, db]) => {
-                    let known = read::number(db)
-                        .and_then(|db| u8::try_from(db).ok())
-                        .filter(|db| *db < DATABASES);
-                    self.db = known.ok_or_else(|| {
-                        format!(
-                            "the source writes to database {}, but a cluster has {DATABASES}",
-                            db.escape_ascii()
-                        )
-                    })?;
-                }
+                ("select", [_, db]) => self.db = parse_database(db)?,
                 ("multi", _) => _ = self.transaction.get_or_insert_default(),
                 ("exec", _) => {
                     complete.extend(self.transaction.take().unwrap_or_default().commands)
                 }
                 _ if changes_data(&name, &arguments) => {
-                    let command = Blob(adapt(&name, &arguments, agreed / 1000));
                     let write = Replicated {
                         db: self.db,
-                        command,
+                        command: Blob(adapt(&name, &arguments, now_micros / 1000)),
                         micros: delivered_at(&name, &arguments),
                     };
-                    let Some(transaction) = &mut self.transaction else {
-                        complete.push(write);
-                        continue;
-                    };
-
-                    transaction.cost += write.command.len() + COST;
-                    if transaction.cost > held_max {
-                        return Err(format!(
-                            "a transaction of the source is longer than {held_max} bytes"
-                        ));
+                    match &mut self.transaction {
+                        Some(transaction) => transaction.push(write, held_max)?,
+                        None => complete.push(write),
                     }
-                    transaction.commands.push(write);
                 }
                 _ => {
                     return Err(format!(
@@ -139,6 +133,16 @@ impl Stream {
     }
 }
 
+fn parse_database(db: &[u8]) -> Result<u8, String> {
+    match read::number(db).and_then(|db| u8::try_from(db).ok()) {
+        Some(db) if db < DATABASES => Ok(db),
+        _ => Err(format!(
+            "the source writes to database {}, but a cluster has {DATABASES}",
+            db.escape_ascii()
+        )),
+    }
+}
+
 /// Whether this is an ordinary write. The source mustn't control our servers in any other way.
 fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     match Spec::find(arguments[0], arguments.get(1).copied()) {
@@ -146,54 +150,59 @@ fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
             matches!(spec.kind, Kind::Write | Kind::Grow)
                 && !matches!(name, "config" | "debug" | "slowlog")
         }
-        None => NEWER.split(' ').any(|newer| newer == name),
+        None => NEWER_WRITES.split(' ').any(|newer| newer == name),
     }
 }
 
-/// Encodes a command so that it has the effect it would have on a replica at `now`, in milliseconds
-/// since 1970.
-fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
+/// Rewrites a command to have the effect that it would have on a real replica at `now_millis`.
+fn adapt(name: &str, arguments: &[&[u8]], now_millis: u64) -> Vec<u8> {
     // Before Redis 7, expiry times are relative, and the copy's lagging clock would shorten them.
-    let after = |duration: &[u8], unit: i64| match read::number(duration) {
+    let to_absolute = |duration: &[u8], unit_millis: i64| match read::number(duration) {
         Some(duration) => duration
-            .saturating_mul(unit)
-            .saturating_add_unsigned(now)
+            .saturating_mul(unit_millis)
+            .saturating_add_unsigned(now_millis)
             .to_string()
             .into_bytes(),
         None => duration.to_vec(),
     };
-    let unit = if name.starts_with('p') { 1 } else { 1000 };
-    let find = |from: usize, keyword| {
+    let unit_millis = if name.starts_with('p') { 1 } else { 1000 };
+    let find_keyword = |from: usize, keyword| {
         (from..arguments.len()).find(|index| is_keyword(arguments[*index], keyword))
     };
-    let replace = |index: usize, count: usize, replacement: &[&[u8]]| {
+    let splice = |index: usize, count: usize, replacement: &[&[u8]]| {
         let rest = arguments.get(index + count..).unwrap_or_default();
         write::array(&[&arguments[..index], replacement, rest].concat())
     };
     match (name, arguments) {
         ("expire" | "pexpire", &[_, key, duration]) => {
-            write::array(&[b"pexpireat", key, &after(duration, unit)])
+            write::array(&[b"pexpireat", key, &to_absolute(duration, unit_millis)])
         }
-        ("setex" | "psetex", &[_, key, duration, value]) => {
-            write::array(&[b"set", key, value, b"pxat", &after(duration, unit)])
-        }
+        ("setex" | "psetex", &[_, key, duration, value]) => write::array(&[
+            b"set",
+            key,
+            value,
+            b"pxat",
+            &to_absolute(duration, unit_millis),
+        ]),
         ("set", _) => match [("ex", 1000), ("px", 1)]
             .into_iter()
-            .find_map(|(word, unit)| Some((find(3, word)?, unit)))
+            .find_map(|(word, unit_millis)| Some((find_keyword(3, word)?, unit_millis)))
         {
-            Some((index, unit)) if index + 1 < arguments.len() => {
-                replace(index, 2, &[b"pxat", &after(arguments[index + 1], unit)])
-            }
+            Some((index, unit_millis)) if index + 1 < arguments.len() => splice(
+                index,
+                2,
+                &[b"pxat", &to_absolute(arguments[index + 1], unit_millis)],
+            ),
             _ => write::array(arguments),
         },
         ("restore", &[_, _, duration, value, ..])
-            if duration != b"0" && find(4, "absttl").is_none() =>
+            if duration != b"0" && find_keyword(4, "absttl").is_none() =>
         {
-            replace(2, 2, &[&after(duration, 1), value, b"absttl"])
+            splice(2, 2, &[&to_absolute(duration, 1), value, b"absttl"])
         }
         // The source has made the trim exact, and only a master may combine that with `LIMIT`.
         ("xadd" | "xtrim", _) => match limit_option(arguments) {
-            Some(index) => replace(index, 2, &[]),
+            Some(index) => splice(index, 2, &[]),
             None => write::array(arguments),
         },
         _ => write::array(arguments),
@@ -216,8 +225,8 @@ fn limit_option(arguments: &[&[u8]]) -> Option<usize> {
     Some(index)
 }
 
-/// Returns the `TIME` of an `XCLAIM` in microseconds since 1970, or 0. A server whose clock is
-/// behind it would store its own time instead.
+/// Returns the `TIME` of an `XCLAIM` in microseconds since 1970, or 0. The server's clock must have
+/// reached it, or the server would store its own time instead.
 fn delivered_at(name: &str, arguments: &[&[u8]]) -> u64 {
     if name != "xclaim" {
         return 0;
@@ -317,7 +326,7 @@ mod tests {
     #[test]
     fn a_transaction_may_fill_the_limit_but_not_exceed_it() {
         let bytes = encoded("MULTI\nDEL a\nDEL b");
-        let cost = 2 * (encoded("DEL a").len() + COST);
+        let cost = 2 * (encoded("DEL a").len() + OVERHEAD);
         assert!(Stream::default().feed_within(&bytes, 0, cost).is_ok());
         assert!(Stream::default().feed_within(&bytes, 0, cost - 1).is_err());
     }
