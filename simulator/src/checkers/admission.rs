@@ -9,12 +9,10 @@
 //! - reject requests only at its limit, and ignore only those that no node would serve;
 //! - release a credit when new FEEDBACK reports its request, and otherwise only at the deadline.
 //!
-//! A gateway can't open sealed requests, so any header field may have been altered in transit and
-//! refer to another cluster or another client key's session.
-//!
-//! The checker treats an operation as answered once any FEEDBACK from a node mentions it,
-//! regardless of the FEEDBACK's number, so it never counts more requests in flight than the
-//! gateway.
+//! The checker allows for header fields altered in transit, which a gateway can't detect because it
+//! can't open sealed requests. It also treats an operation as answered once any FEEDBACK mentions
+//! it, whatever that FEEDBACK's number, so it never counts more requests in flight than the gateway
+//! does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +30,6 @@ use super::violation::{Operation, Result, Violation};
 
 /// How late a gateway may be in forgetting an operation, since it only does so when it wakes up.
 const MARGIN: Duration = Duration::from_millis(5);
-/// Stale records are pruned whenever the number of admitted operations is a multiple of this.
 const PRUNE_EVERY: usize = 4096;
 
 /// Tracks what one gateway process has admitted and rejected.
@@ -42,9 +39,7 @@ pub struct Admission {
     remember: Duration,
     passed: BTreeMap<Operation, Passed>,
     by_rpc: BTreeMap<RpcId, Operation>,
-    /// When the first packet of each multi-packet message was rejected.
     refused: BTreeMap<Operation, Instant>,
-    /// Cluster ids announced by nodes.
     clusters: BTreeSet<u64>,
     /// Addresses from which the gateway always accepts FEEDBACK.
     configured: BTreeSet<Address>,
@@ -69,10 +64,8 @@ impl Admission {
         }
     }
 
-    /// Checks the packets that a gateway `sent` in response to `packet`.
-    ///
-    /// # Errors
-    /// Fails if the gateway broke a rule in the [module documentation](self).
+    /// Checks that the packets a gateway `sent` in response to `packet` follow the [module's
+    /// rules](self).
     pub fn check(
         &mut self,
         now: Instant,
@@ -99,11 +92,11 @@ impl Admission {
         let Ok(header) = Header::parse(&packet) else {
             return Ok(());
         };
-        let replicated = matches!(
+        let is_replicated = matches!(
             header.policy,
             Policy::Replicated | Policy::ReplicatedNoSideEffects
         );
-        if header.kind != MessageType::Request || !replicated {
+        if header.kind != MessageType::Request || !is_replicated {
             return Ok(());
         }
 
@@ -134,6 +127,7 @@ impl Admission {
             return Ok(());
         }
 
+        // Session updates need no credit, so they must always be forwarded.
         if is_update {
             if has_sent(MessageType::Request) {
                 return Ok(());
@@ -153,21 +147,20 @@ impl Admission {
         Err(Violation::RequestIgnored { operation })
     }
 
-    /// Checks a gateway's credits after [`check`](Self::check). `before` is the number of requests
-    /// that were in flight before `packet` arrived.
+    /// Checks that a gateway released credits only with cause, and released all that new FEEDBACK
+    /// reports.
     ///
-    /// # Errors
-    /// Fails if the gateway released a credit without cause, or kept one despite new FEEDBACK.
+    /// Call this after [`check`](Self::check) has seen the same `packet`.
     pub fn check_credits(
         &mut self,
         now: Instant,
         from: Address,
         packet: &[u8],
         core: &Gateway,
-        before: usize,
+        in_flight_before: usize,
     ) -> Result {
         let miscounted = |what| Err(Violation::CreditMiscounted { what });
-        if core.in_flight() < before && core.in_flight() < self.in_flight(now) {
+        if core.in_flight() < in_flight_before && core.in_flight() < self.in_flight(now) {
             return miscounted(format!(
                 "counts {} of {} requests in flight",
                 core.in_flight(),
@@ -191,19 +184,20 @@ impl Admission {
         };
 
         let items = packet.payload().chunks_exact(Feedback::LEN);
-        let known = self.counts.entry((from, answered.epoch)).or_default();
-        let new = answered.count.saturating_sub(*known);
-        *known += new;
+        let highest_count = self.counts.entry((from, answered.epoch)).or_default();
+        let new_items = answered.count.saturating_sub(*highest_count);
+        *highest_count += new_items;
 
         // Bit flips may have made the FEEDBACK unreadable.
-        if !items.remainder().is_empty() || !(items.len() as u64..1 << 32).contains(&answered.count)
-        {
+        let is_count_plausible = (items.len() as u64..1 << 32).contains(&answered.count);
+        if !items.remainder().is_empty() || !is_count_plausible {
             return Ok(());
         }
 
+        // The newly answered requests are the last items.
         let retained = items
             .rev()
-            .take(new as usize)
+            .take(new_items as usize)
             .filter_map(|item| Feedback::parse(item).ok())
             .map(|Feedback { rid, client }| RpcId { client, rid })
             .find(|rpc| core.has_credit(rpc));
@@ -228,11 +222,7 @@ impl Admission {
         }
     }
 
-    /// Checks that a rejection among the `sent` packets was necessary, given the gateway's own
-    /// `in_flight` count and `limit` before it read the request.
-    ///
-    /// # Errors
-    /// Fails if the gateway had capacity for the request.
+    /// Checks that a gateway `sent` a DROP only if its own `in_flight` count had reached `limit`.
     pub fn check_rejection(in_flight: usize, limit: usize, sent: &[Bytes]) -> Result {
         let is_drop = |packet: &Bytes| has_kind(packet, MessageType::Drop);
         if in_flight < limit && sent.iter().any(is_drop) {
@@ -249,6 +239,8 @@ impl Admission {
             .count()
     }
 
+    /// Checks that a gateway had a credit for an operation that it forwarded, and records the
+    /// admission.
     fn check_admitted(
         &mut self,
         now: Instant,
@@ -266,8 +258,8 @@ impl Admission {
         }
 
         // If the RPC id is being reused, the client has stopped waiting for the earlier operation.
-        if let Some(before) = self.by_rpc.insert(rpc, operation)
-            && let Some(passed) = self.passed.get_mut(&before)
+        if let Some(earlier) = self.by_rpc.insert(rpc, operation)
+            && let Some(passed) = self.passed.get_mut(&earlier)
         {
             passed.answered = true;
         }
@@ -302,6 +294,7 @@ impl Admission {
         self.refused.retain(|_, at| now < *at + COPY_AGE_MAX);
     }
 
+    /// Checks that a gateway didn't reject an admitted operation that it must still remember.
     fn check_rejected(&self, now: Instant, operation: Operation) -> Result {
         let Some(passed) = self.passed.get(&operation) else {
             return Ok(());
@@ -317,16 +310,18 @@ impl Admission {
         Ok(())
     }
 
+    /// Returns whether the gateway has never admitted `operation`, or must have forgotten it by
+    /// now.
     fn is_certainly_new(&self, now: Instant, operation: Operation) -> bool {
         let Some(passed) = self.passed.get(&operation) else {
             return true;
         };
-        let known_for = match operation {
+        let remembered_for = match operation {
             Operation::Plain(_) if passed.answered => return false,
             Operation::Plain(_) => self.deadline,
             Operation::Session(..) | Operation::Opening(..) => self.remember,
         };
-        now > passed.at + known_for + MARGIN
+        now > passed.at + remembered_for + MARGIN
     }
 
     fn answered(&mut self, payload: &[u8]) {
@@ -341,11 +336,11 @@ impl Admission {
         }
     }
 
-    /// Forgets the answered sessionless requests in a FEEDBACK, so that their next copy counts as
-    /// new.
+    /// Forgets the sessionless requests whose credits a FEEDBACK released, so that their next copy
+    /// counts as new.
     ///
-    /// A request is kept if the gateway still holds its credit. In that case the gateway treated
-    /// the item as a duplicate, and the original deadline still applies.
+    /// If the gateway still holds the credit, it took the item for a duplicate and the original
+    /// deadline applies.
     fn forget_released(&mut self, payload: &[u8], core: &Gateway) {
         for item in payload.chunks(Feedback::LEN) {
             let Ok(Feedback { rid, client }) = Feedback::parse(item) else {

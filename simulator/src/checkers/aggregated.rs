@@ -1,15 +1,13 @@
-//! An aggregator reports only what it received under its arm id.
+//! Checks, from its datagrams alone, that an aggregator reports only what it has received.
 //!
-//! - For a follower, it reports at most what the process named by the leader acknowledged under
-//!   this arm id, term and epoch.
-//! - For the leader, it reports at most what the leader claims to have persisted.
-//! - It announces only indexes that a majority of voters holds, and none from before the term.
+//! - A follower's progress is at most what the process named by the leader acknowledged under this
+//!   arm id, term and epoch. The leader's is at most what it claims to have persisted.
+//! - A commit index is held by a majority of voters, and isn't from before the term.
 //! - Arm ids are unique, even across processes.
-//! - It uses the term and epoch it was armed with, and forwards only Appends with its arm id.
+//! - The aggregator uses the term and epoch it was armed with, and forwards only Appends with its
+//!   arm id.
 //!
-//! In addition, a leader never arms it for a joint or uncommitted membership. The checker sees only
-//! the aggregator's datagrams, not its state. See
-//! docs/internals/protocol/invariants.md#the-aggregator-only-repeats.
+//! See docs/internals/protocol/invariants.md#the-aggregator-only-repeats.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +38,6 @@ struct Arming {
     request: Arm,
 }
 
-/// The highest indexes that a member has reported.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     matched: LogIndex,
@@ -56,18 +53,16 @@ impl Aggregated {
             .retain(|(aggregator, ..), _| *aggregator != number);
     }
 
-    /// Checks a leader's Arm request against the latest `membership` in its log.
-    ///
-    /// # Errors
-    /// Fails if the membership is joint, uncommitted, or from a different epoch than the request.
+    /// Checks that a leader arms the aggregator only for its latest `membership`, and only if that
+    /// is committed and not joint.
     pub fn requests_arming(
         &self,
         node: NodeId,
         arm: &Arm,
         membership: &Membership,
-        committed: bool,
+        is_committed: bool,
     ) -> Result {
-        if arm.epoch == membership.epoch && !membership.is_joint() && committed {
+        if arm.epoch == membership.epoch && !membership.is_joint() && is_committed {
             Ok(())
         } else {
             Err(Violation::ArmedDuringMembershipChange {
@@ -77,7 +72,7 @@ impl Aggregated {
         }
     }
 
-    /// Records a datagram that reaches an aggregator.
+    /// Records the arm requests and acknowledgements that reach aggregator `number`.
     pub fn received(&mut self, number: u16, packet: &Bytes) {
         let Some((envelope, message)) = message(packet) else {
             return;
@@ -111,10 +106,7 @@ impl Aggregated {
         }
     }
 
-    /// Checks a datagram that an aggregator sends.
-    ///
-    /// # Errors
-    /// Fails if it reports more than it received, or announces an index that no majority holds.
+    /// Checks a datagram that aggregator `number` sends against what it has received.
     pub fn sends(&mut self, number: u16, packet: &Bytes) -> Result {
         let Some((envelope, message)) = message(packet) else {
             return Ok(());
@@ -133,9 +125,13 @@ impl Aggregated {
         }
     }
 
+    /// Checks that a newly issued arm id is unique, and associates it with the request that it
+    /// answers.
     fn check_armed(&mut self, number: u16, term: Term, armed: &Armed) -> Result {
         let origin = (term, armed.request);
-        if armed.arm != 0 && *self.issued.get_or_insert_with(armed.arm, || origin) != origin {
+        let is_reused =
+            armed.arm != 0 && *self.issued.get_or_insert_with(armed.arm, || origin) != origin;
+        if is_reused {
             return Err(Violation::ArmIdReused {
                 number,
                 arm: armed.arm,
@@ -157,6 +153,7 @@ impl Aggregated {
         Ok(())
     }
 
+    /// Checks that an AggCommit claims no more than the members have acknowledged.
     fn check_commit(&self, number: u16, term: Term, report: &AggCommit) -> Result {
         let invents = |what| Err(Violation::AggregatorInvents { number, what });
         let Some(arming) = self.armed.get(&(number, report.arm)) else {
@@ -212,6 +209,8 @@ impl Aggregated {
             .is_some_and(|arming| arming.term == term)
     }
 
+    /// Records the progress that a message reports, unless its sender isn't a process named in the
+    /// arm request.
     fn acknowledge(&mut self, number: u16, arm: u64, envelope: &Envelope, progress: Progress) {
         let Some(arming) = self.armed.get(&(number, arm)) else {
             return;
@@ -221,12 +220,12 @@ impl Aggregated {
             return;
         }
 
-        let known = self
+        let highest = self
             .progress
             .entry((number, arm, envelope.from))
             .or_default();
-        known.matched = known.matched.max(progress.matched);
-        known.applied = known.applied.max(progress.applied);
+        highest.matched = highest.matched.max(progress.matched);
+        highest.applied = highest.applied.max(progress.applied);
         bound(&mut self.progress);
     }
 }

@@ -1,7 +1,7 @@
 //! Replaying an archive up to an entry reproduces the cluster's state at that entry.
 //!
-//! Like an archive, this record outlives restores and recoveries, so it's keyed by cluster. See
-//! docs/internals/protocol/archive.md#archive-and-replay.
+//! The recorded states are keyed by cluster because, like an archive, they outlive restores and
+//! recoveries. See docs/internals/protocol/archive.md#archive-and-replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -19,7 +19,7 @@ use super::{same_state, self_check};
 
 type Place = (ClusterId, LogIndex);
 
-/// The state after each entry that any node has executed.
+/// The state after each executed entry.
 #[derive(Debug, Default)]
 pub struct Archived {
     states: BTreeMap<Place, State>,
@@ -40,29 +40,30 @@ struct State {
 }
 
 impl Archived {
-    /// Records an entry that `applier` has just completed. `is_damaged` means that an injected
-    /// fault has corrupted its state.
+    /// Records the state after an entry that `applier` has just completed. The hash is left out if
+    /// an injected fault has corrupted the state (`is_damaged`).
     pub(super) fn applied(
         &mut self,
-        entry: &Committed,
+        operation: &Committed,
         term: Option<Term>,
         applier: &mut Applier,
         is_damaged: bool,
     ) {
-        let place = (applier.settings().cluster, entry.index);
-        if self.replaced.contains(&place.0) {
+        let cluster = applier.settings().cluster;
+        if self.replaced.contains(&cluster) {
             return;
         }
 
-        match entry.entry.kind {
+        let key = (cluster, operation.index);
+        match operation.entry.kind {
             EntryKind::Membership => {
-                if let Some(membership) = Membership::parse(&entry.body) {
-                    self.memberships.insert(place, membership);
+                if let Some(membership) = Membership::parse(&operation.body) {
+                    self.memberships.insert(key, membership);
                 }
             }
             EntryKind::Settings => {
-                if let Some(settings) = Settings::parse(&entry.body) {
-                    self.settings.insert(place, settings);
+                if let Some(settings) = Settings::parse(&operation.body) {
+                    self.settings.insert(key, settings);
                 }
             }
             _ => {}
@@ -70,7 +71,7 @@ impl Archived {
 
         let log_time = applier.sessions().time();
         let clock = applier.apply_report().clock;
-        let state = self.states.entry(place).or_insert(State {
+        let state = self.states.entry(key).or_insert(State {
             term,
             log_time,
             time: clock.at(log_time),
@@ -90,8 +91,8 @@ impl Archived {
         bound(&mut self.states);
     }
 
-    /// Stops recording `cluster`. Its successor executes a few entries under the old id, which
-    /// belong to neither history.
+    /// Stops recording `cluster`, because its successor executes a few entries under the old id
+    /// that belong to neither history.
     pub(super) fn replace(&mut self, cluster: ClusterId) {
         self.replaced.insert(cluster);
     }
@@ -102,12 +103,10 @@ impl Archived {
         self.has_damage
     }
 
-    /// Returns the time of day of an entry, or `None` if no node has executed it.
     pub(crate) fn time(&self, cluster: ClusterId, index: LogIndex) -> Option<UnixTime> {
         self.states.get(&(cluster, index)).map(|state| state.time)
     }
 
-    /// Returns whether the cluster had agreed on a time of day as of this entry.
     pub(crate) fn has_time_of_day(&self, cluster: ClusterId, index: LogIndex) -> bool {
         self.states
             .get(&(cluster, index))
@@ -133,7 +132,8 @@ impl Archived {
             .is_some_and(|state| state.hashes.contains_key(&version))
     }
 
-    /// Checks a backup of `cluster` that `applier` has loaded.
+    /// Checks that a backup of `cluster`, loaded into `applier`, matches the state recorded at its
+    /// index.
     pub(super) fn loaded(
         &self,
         cluster: ClusterId,
@@ -173,7 +173,7 @@ fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<Place> {
     (cluster, 0)..=(cluster, index)
 }
 
-/// Returns the value in effect after entry `index`, unless it predates the cluster.
+/// Returns the value in effect after entry `index`, or `None` if no entry of `cluster` has set one.
 fn latest<T>(changes: &BTreeMap<Place, T>, cluster: ClusterId, index: LogIndex) -> Option<&T> {
     changes
         .range(up_to(cluster, index))
@@ -181,6 +181,7 @@ fn latest<T>(changes: &BTreeMap<Place, T>, cluster: ClusterId, index: LogIndex) 
         .map(|(_, value)| value)
 }
 
+/// Fails if a replayed value differs from the recorded one, if any.
 fn compare<T: PartialEq + Debug>(
     index: LogIndex,
     name: &str,

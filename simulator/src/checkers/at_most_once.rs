@@ -20,15 +20,12 @@ pub struct AtMostOnce {
 }
 
 impl AtMostOnce {
-    /// Checks the effect of an entry that a node has executed.
-    ///
-    /// # Errors
-    /// Fails if the write already took effect elsewhere in the log, or had a different effect on
-    /// another node.
+    /// Checks that a write takes effect only once, and that an operation has the same effect on all
+    /// nodes.
     pub fn applied(
         &mut self,
         node: NodeId,
-        place @ (index, _): Place,
+        operation_id @ (index, _): Place,
         entry: &Entry,
         effect: Effect,
     ) -> Result {
@@ -37,8 +34,10 @@ impl AtMostOnce {
         {
             let client = session.client;
             let seq = session.seq;
-            let first = *self.written.get_or_insert_with((client, seq), || place);
-            if first != place {
+            let first = *self
+                .written
+                .get_or_insert_with((client, seq), || operation_id);
+            if first != operation_id {
                 return Err(Violation::ExecutedTwice {
                     node,
                     client,
@@ -55,7 +54,7 @@ impl AtMostOnce {
         } else {
             effect
         };
-        let known = *self.effects.entry(place).or_insert(found);
+        let known = *self.effects.entry(operation_id).or_insert(found);
         bound(&mut self.effects);
         if known == found {
             Ok(())

@@ -1,8 +1,6 @@
 //! A node acknowledges an entry only after persisting it together with its body.
 //!
-//! This takes two checks: an entry enters the log only with the right body, and a node acknowledges
-//! only the persisted part of its log. See
-//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
+//! See docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, identity};
@@ -11,10 +9,7 @@ use r2p2::DigestKey;
 
 use super::violation::{Result, Violation};
 
-/// Checks the `body` that a node has stored for `entry`.
-///
-/// # Errors
-/// Fails if its length or digest doesn't match the entry.
+/// Checks that the `body` a node has stored matches the length and digest in `entry`.
 pub fn holds(
     key: &DigestKey,
     node: NodeId,
@@ -54,10 +49,7 @@ pub fn holds(
     }
 }
 
-/// Checks a node that acknowledges its log up to `matched`.
-///
-/// # Errors
-/// Fails if `matched` exceeds `persisted`, since a crash could lose acknowledged entries.
+/// Checks that a node acknowledges only the persisted part of its log.
 pub fn acknowledged(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
     if matched <= persisted {
         Ok(())

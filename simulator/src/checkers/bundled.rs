@@ -1,8 +1,8 @@
 //! Bundled operations execute like individual ones (see docs/internals/protocol/bundles.md).
 //!
-//! The applier receives each operation with its own head and body. Each is assigned a *number*,
-//! which the service sees as its index. This module derives the numbers from the log, so that the
-//! [judge](mod@crate::check) can match replies to service calls without asking a node.
+//! Each operation is assigned a *number*, which the service sees as its index. This module derives
+//! the numbers from the log, so that [`check`](mod@crate::check) can match replies to service calls
+//! without asking a node.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,7 @@ use super::violation::{Result, Violation};
 /// An operation's log index and its position within that entry.
 pub type Place = (LogIndex, u8);
 
-/// Checks an executed operation against its log `record`.
-///
-/// # Errors
-/// Fails if the record has a different operation at that position, or a different operation count.
+/// Checks that an executed operation is the one at its position in the log `record`.
 pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
     let part = operation.part;
     let is_last = part.position + 1 == record.entry.request.operations();
@@ -37,6 +34,8 @@ pub fn check_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
     })
 }
 
+/// Returns whether `operation` was unpacked correctly from the bundle in `record`. If the record
+/// isn't a bundle, only the position is checked.
 fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
     let entry = &operation.entry;
     let position = operation.part.position;
@@ -56,6 +55,7 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
         ..first
     });
     let request = &entry.request;
+    let is_flagged = |mask| mask >> position & 1 == 1;
     request.rid == item.rid
         && request.session == session
         && operation.body[..] == record.body[item.body]
@@ -63,8 +63,8 @@ fn matches_record(operation: &Committed, record: &LogRecord) -> bool {
         && request.key == bundle.key
         && request.only_reads == bundle.only_reads
         && request.operates == bundle.operates
-        && entry.read_only == (reads >> position & 1 == 1)
-        && request.is_refused == (refused >> position & 1 == 1)
+        && entry.read_only == is_flagged(reads)
+        && request.is_refused == is_flagged(refused)
         && entry.replier == record.entry.replier
         && entry.time == record.entry.time
 }
@@ -80,14 +80,13 @@ pub struct Numbers {
 
 #[derive(Debug)]
 struct Bundle {
-    /// Number of the first operation.
     first: u64,
     /// Session id and seq of each operation executed so far.
     operations: Vec<(u64, u64)>,
 }
 
 impl Numbers {
-    /// Records an operation that a node has executed.
+    /// Records an executed operation if it's part of a bundle.
     pub fn applied(&mut self, operation: &Committed) {
         let Committed { index, part, .. } = *operation;
         let Some(session) = operation.entry.request.session else {
@@ -102,6 +101,7 @@ impl Numbers {
             first,
             operations: Vec::new(),
         });
+        // Every node reports the operation, but only the first report is recorded.
         if bundle.operations.len() == usize::from(part.position) {
             bundle.operations.push((session.client, session.seq));
         }
@@ -110,17 +110,20 @@ impl Numbers {
 
     /// Returns the number of the last operation in the entries up to `index`.
     pub fn last_of(&self, index: LogIndex) -> u64 {
-        let Some((at, bundle)) = self.bundles.range(..=index).next_back() else {
+        let Some((bundle_index, bundle)) = self.bundles.range(..=index).next_back() else {
             return index;
         };
-        bundle.first + bundle.operations.len() as u64 - 1 + (index - at)
+        bundle.first + bundle.operations.len() as u64 - 1 + (index - bundle_index)
     }
 
-    /// Returns the number of the operation `name` (session id and seq), if it's in a bundle at
+    /// Returns the number of the operation with this session id and seq, if it's in a bundle at
     /// `index`.
-    pub fn within(&self, index: LogIndex, name: (u64, u64)) -> Option<u64> {
+    pub fn within(&self, index: LogIndex, session_seq: (u64, u64)) -> Option<u64> {
         let bundle = self.bundles.get(&index)?;
-        let position = bundle.operations.iter().position(|other| *other == name)?;
+        let position = bundle
+            .operations
+            .iter()
+            .position(|other| *other == session_seq)?;
         Some(bundle.first + position as u64)
     }
 }

@@ -1,9 +1,8 @@
-//! Each entry causes exactly the service calls that the log requires, in order and with the right
-//! context.
+//! Checks that each entry causes the right service calls, in order and with the right context.
 //!
-//! A bug here would affect all replicas alike, so comparing them can't find it. Instead, the
-//! checker models the time of day, tokens, next timer and unacknowledged events, takes the sessions
-//! from [`super::session_model`], and checks the first execution of each entry.
+//! Comparing replicas can't find such bugs, because all would make the same wrong calls. Instead,
+//! the checker models the time of day, tokens, timers and events, and compares the first execution
+//! of each entry with that model and [`super::session_model`].
 //!
 //! See docs/internals/protocol/clusters.md#timelines and
 //! docs/internals/protocol/services.md#timers.
@@ -29,17 +28,15 @@ use crate::probe::{Action, RecordedCall};
 /// operators use for `timing.lease_wait_s`.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The error describes the violated rule.
+/// The result of a check, whose error describes the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The first execution of an entry, or of one operation of a bundle.
 pub(crate) struct Execution<'a> {
     pub(crate) operation: &'a Committed,
     pub(crate) effect: Effect,
-    /// Whether an operator has skipped the entry's timers and callbacks.
     pub(crate) skips_callbacks: bool,
     pub(crate) calls: &'a [RecordedCall],
-    /// The applier after this execution.
     pub(crate) applier: &'a Applier,
     pub(crate) apply_report: ApplyReport,
 }
@@ -47,14 +44,11 @@ pub(crate) struct Execution<'a> {
 /// Models the clock, tokens, timers and events as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct Calls {
-    /// The last operation checked.
     executed: Option<Place>,
     clock: AgreedClock,
     /// Index and log time of the current timeline's first entry.
     began: Option<(LogIndex, Instant)>,
-    /// Token of the last mutating call.
     token: u64,
-    /// Seeds of all mutating calls.
     seeds: BTreeSet<u64>,
     /// Deadline and id of the next timer.
     timer: Option<(Instant, u64)>,
@@ -75,17 +69,20 @@ impl Calls {
     /// Checks the service calls of `execution`, which `sessions` must already have processed.
     pub(crate) fn applied(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Result {
         let Committed { index, part, .. } = *execution.operation;
-        let place = (index, part.position);
+        let operation_id = (index, part.position);
         let applier = execution.applier;
-        if self.executed.is_some_and(|executed| place <= executed) || !sessions.is_after(place) {
+        let is_repeat = self.executed.is_some_and(|last| operation_id <= last);
+        if is_repeat || !sessions.is_after(operation_id) {
             return Ok(());
         }
 
         if applier.settings().timeline.begins_at(index) {
             self.began = Some((index, sessions.time()));
         }
+
         // The state that a timeline inherits is unknown, so checking starts after the first entry.
-        if self.executed.replace(place).is_none() {
+        let is_first_entry = self.executed.replace(operation_id).is_none();
+        if is_first_entry {
             self.clock = execution.apply_report.clock;
             self.timer = applier.timers().iter().next();
             return Ok(());
@@ -98,7 +95,7 @@ impl Calls {
             let calls: Vec<_> = execution
                 .calls
                 .iter()
-                .map(|made| &made.call.action)
+                .map(|recorded| &recorded.call.action)
                 .collect();
             Violation::WrongCalls {
                 index,
@@ -107,6 +104,8 @@ impl Calls {
         })
     }
 
+    /// Checks the order of an entry's calls: session expiries, then due timers, then the request
+    /// itself, and finally the remaining session callbacks.
     fn check_calls(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
         let Execution {
             operation: Committed { entry, body, .. },
@@ -128,8 +127,8 @@ impl Calls {
             are_calls(expired, before),
             "expired sessions must be reported to the service first: {before:?}"
         );
-        for made in expired {
-            self.check_call(made, execution, sessions)?;
+        for recorded in expired {
+            self.check_call(recorded, execution, sessions)?;
         }
 
         while !skips_callbacks
@@ -138,7 +137,7 @@ impl Calls {
         {
             let fired = calls
                 .split_off_first()
-                .filter(|made| made.call.action == Action::Timer(id))
+                .filter(|recorded| recorded.call.action == Action::Timer(id))
                 .ok_or_else(|| format!("timer {id} is due and must fire next"))?;
             self.check_call(fired, execution, sessions)?;
         }
@@ -157,8 +156,8 @@ impl Calls {
             are_calls(callbacks, after),
             "the entry must cause exactly the callbacks {after:?}"
         );
-        for made in calls {
-            self.check_call(made, execution, sessions)?;
+        for recorded in calls {
+            self.check_call(recorded, execution, sessions)?;
         }
 
         let timer = applier.timers().iter().next();
@@ -198,31 +197,31 @@ impl Calls {
     /// Checks a call's context, and records the timers and events it produced.
     fn check_call(
         &mut self,
-        made: &RecordedCall,
+        recorded: &RecordedCall,
         execution: &Execution<'_>,
         sessions: &SessionModel,
     ) -> Holds {
-        self.check_context(&made.call.context, execution, sessions.time())?;
+        self.check_context(&recorded.call.context, execution, sessions.time())?;
 
-        let caller = match made.call.action {
+        let caller = match recorded.call.action {
             Action::Write(_) | Action::Read(_) => execution.operation.entry.request.session,
             _ => None,
         };
         let client = caller
             .map(|session| session.client)
             .filter(|client| sessions.is_announced(*client));
-        let found = made.call.context.client().map(|client| client.0);
+        let found = recorded.call.context.client().map(|client| client.0);
         invariant!(
             found == client,
             "the service must see client {client:?}, but saw {found:?}"
         );
 
-        if !matches!(made.call.action, Action::Read(_)) {
-            self.check_token(made, execution)?;
-            self.timer = made.next_timer;
+        if !matches!(recorded.call.action, Action::Read(_)) {
+            self.check_token(recorded, execution)?;
+            self.timer = recorded.next_timer;
         }
 
-        for (client, event) in &made.done.messages {
+        for (client, event) in &recorded.done.messages {
             if sessions.is_announced(client.0) {
                 self.events.entry(client.0).or_default().sent += 1;
                 self.event_bytes += event.len() + MESSAGE_COST;
@@ -231,10 +230,9 @@ impl Calls {
         Ok(())
     }
 
-    /// Checks that a mutating call has a unique token and seed. A parallel service receives these
-    /// only inside its partitions, where the swarm's services check them.
-    fn check_token(&mut self, made: &RecordedCall, execution: &Execution<'_>) -> Holds {
-        let context = &made.call.context;
+    /// Checks that a mutating call has a fresh token and a unique seed.
+    fn check_token(&mut self, recorded: &RecordedCall, execution: &Execution<'_>) -> Holds {
+        let context = &recorded.call.context;
         if self.began.is_some() {
             let first_token = execution.applier.settings().timeline.first_token();
             invariant!(
@@ -242,13 +240,16 @@ impl Calls {
                 "a call's token must be from the current timeline"
             );
         }
-        if made.has_partitions {
+
+        // A parallel service gets tokens and seeds only inside its partitions, where the swarm's
+        // services check them.
+        if recorded.has_partitions {
             return Ok(());
         }
 
-        let last = std::mem::replace(&mut self.token, context.token());
+        let previous_token = std::mem::replace(&mut self.token, context.token());
         invariant!(
-            context.token() > last,
+            context.token() > previous_token,
             "tokens must increase with each call"
         );
         invariant!(
@@ -258,6 +259,7 @@ impl Calls {
         Ok(())
     }
 
+    /// Checks the times, version, token and lease end that the service sees in `context`.
     fn check_context(
         &mut self,
         context: &QueryContext,
@@ -286,7 +288,7 @@ impl Calls {
         if entry.kind == EntryKind::Settings {
             return Ok(());
         }
-        let Some((first, began)) = self.began else {
+        let Some((first_index, started_at)) = self.began else {
             return Ok(());
         };
 
@@ -296,13 +298,14 @@ impl Calls {
             "the service must see the active version"
         );
 
-        let reported = timeline.first_token() + (index - first) + apply_report.token_surplus;
+        let reported_token =
+            timeline.first_token() + (index - first_index) + apply_report.token_surplus;
         invariant!(
-            context.token() <= reported || !part.is_last,
+            context.token() <= reported_token || !part.is_last,
             "the report to the leader must cover all issued tokens"
         );
 
-        let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
+        let end = started_at + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
         let found = context.timeline().earlier_leases_end(LEASE);
         invariant!(
             found == end,
@@ -360,5 +363,5 @@ fn are_calls(calls: &[RecordedCall], expected: &[Action]) -> bool {
     calls.len() == expected.len()
         && expected
             .iter()
-            .all(|action| calls.iter().any(|made| made.call.action == *action))
+            .all(|action| calls.iter().any(|recorded| recorded.call.action == *action))
 }

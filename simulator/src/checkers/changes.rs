@@ -11,27 +11,24 @@ use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term}
 
 use super::violation::{Result, Violation};
 
-/// Checks that a node's active membership, taken from index `since`, is still in its log.
-///
-/// # Errors
-/// Fails if the entry was truncated or overwritten. It may have been compacted.
+/// Checks that the entry at `since`, which holds a node's active membership, hasn't been truncated
+/// or overwritten.
 pub fn check_active(
     node: NodeId,
     since: LogIndex,
     (first, last): (LogIndex, LogIndex),
     is_membership: impl Fn(LogIndex) -> bool,
 ) -> Result {
-    if since < first || since <= last && is_membership(since) {
+    let is_compacted = since < first;
+    if is_compacted || (since <= last && is_membership(since)) {
         Ok(())
     } else {
         Err(Violation::MembershipNotInLog { node, since, last })
     }
 }
 
-/// Checks a leader's proposal to change the membership from `before` to `after`.
-///
-/// # Errors
-/// Fails if the proposal is premature or isn't a valid step.
+/// Checks that a leader's change from `before` to `after` is a valid step, proposed only after
+/// committing `before` and an entry of its own term.
 pub fn check_proposal(
     leader: NodeId,
     term: Term,
@@ -65,14 +62,13 @@ pub fn check_proposal(
 
 /// Returns whether `includes` selects a majority of both the old and the new voters.
 ///
-/// Deliberately independent of [`Membership::is_quorum`], so that a bug there can't blind the
-/// checkers.
+/// This doesn't use [`Membership::is_quorum`], so that a bug there can't hide from the checkers.
 pub(super) fn is_quorum(membership: &Membership, includes: impl Fn(MemberId) -> bool) -> bool {
-    let has_majority = |changing: MemberRole| {
+    let has_majority = |changing_role: MemberRole| {
         let margin: i32 = membership
             .members
             .iter()
-            .filter(|(_, member)| member.role == MemberRole::Voter || member.role == changing)
+            .filter(|(_, member)| member.role == MemberRole::Voter || member.role == changing_role)
             .map(|(id, _)| if includes(*id) { 1 } else { -1 })
             .sum();
         margin > 0
@@ -80,12 +76,12 @@ pub(super) fn is_quorum(membership: &Membership, includes: impl Fn(MemberId) -> 
     has_majority(MemberRole::Joining) && has_majority(MemberRole::Leaving)
 }
 
-/// The latest incarnation of a node that a membership records.
 struct LastIncarnation {
     incarnation: Incarnation,
     is_member: bool,
 }
 
+/// Returns the latest incarnation of `node` in `membership`, whether current or removed.
 fn last_incarnation(membership: &Membership, node: NodeId) -> Option<LastIncarnation> {
     if let Some(id) = membership.members.keys().find(|id| id.node() == node) {
         return Some(LastIncarnation {
@@ -138,8 +134,11 @@ fn is_step(before: &Membership, after: &Membership) -> bool {
     };
 
     // A removed member may return only as a new incarnation.
-    let readmits = after.members.keys().any(|id| before.was_removed(*id));
-    is_safe && !readmits && keeps_identities(before, after) && after.epoch == before.epoch + 1
+    let has_readmission = after.members.keys().any(|id| before.was_removed(*id));
+    is_safe
+        && !has_readmission
+        && keeps_identities(before, after)
+        && after.epoch == before.epoch + 1
 }
 
 #[cfg(test)]

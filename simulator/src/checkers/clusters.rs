@@ -42,10 +42,8 @@ impl Clusters {
         self.committed.may_grow = true;
     }
 
-    /// Checks a founding member of `cluster`, and returns whether it's the first to use this id.
-    ///
-    /// # Errors
-    /// Fails if the id is new and no command accounts for it.
+    /// Checks that a command accounts for a founding member's `cluster`, and returns whether the id
+    /// is new.
     pub fn founds(
         &mut self,
         node: NodeId,
@@ -63,10 +61,7 @@ impl Clusters {
         }
     }
 
-    /// Checks the cluster id in a node's committed settings.
-    ///
-    /// # Errors
-    /// Fails if the id is new and no command accounts for it.
+    /// Checks that a command accounts for the cluster id in a node's committed settings.
     pub fn commits(&mut self, node: NodeId, cluster: ClusterId) -> Result {
         if cluster.is_complete() {
             self.committed.add(node, cluster)?;

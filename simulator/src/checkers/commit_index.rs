@@ -21,10 +21,7 @@ impl CommitIndex {
         self.known.remove(&node);
     }
 
-    /// Checks a node's commit index against its applied index and `last` log index.
-    ///
-    /// # Errors
-    /// Fails if `commit` has decreased, or unless `applied <= commit <= last`.
+    /// Checks that a node's commit index hasn't decreased, and that `applied <= commit <= last`.
     pub fn check(
         &mut self,
         node: NodeId,
@@ -32,15 +29,15 @@ impl CommitIndex {
         applied: LogIndex,
         last: LogIndex,
     ) -> Result {
-        let known = self.known.entry(node).or_default();
-        if commit < *known {
+        let previous = self.known.entry(node).or_default();
+        if commit < *previous {
             return Err(Violation::CommitIndexDecreases {
                 node,
                 found: commit,
-                known: *known,
+                known: *previous,
             });
         }
-        *known = commit;
+        *previous = commit;
 
         if commit > last {
             return Err(Violation::CommittedBeyondLog { node, commit, last });

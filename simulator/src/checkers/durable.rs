@@ -1,19 +1,17 @@
 //! A node's files contain everything that its store reported as durable.
 //!
-//! [`Acknowledged`] tracks a store's write batches, independently of the file format. A load must
-//! return all durable batches, and may add a prefix of the rest. This is checked at every start,
-//! and occasionally on a copy of a running node's disk.
+//! [`Acknowledged`] models a store as the sequence of its write batches. A load must return all
+//! durable batches, and may also return a prefix of the pending ones. This is checked at every
+//! start, and occasionally on a copy of a running node's disk.
 //!
-//! After a bit flip, a load may be missing log records, hashes and information about peers. The
-//! node must store those records again before relying on them. See
-//! docs/internals/protocol/restart.md.
+//! After a bit flip, a load may be missing log records, hashes and peer information. The node must
+//! store lost records again before relying on them. See docs/internals/protocol/restart.md.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::storage::{MemoryWal, PeerStorage, Persist, Stored, Wal};
 
-/// Maximum size of one WAL read.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The expected contents of a store.
@@ -75,6 +73,7 @@ impl Acknowledged {
 
     /// Records that the OS has flushed the files of a store that doesn't sync.
     pub fn written_back(&mut self) {
+        // Drop the previous copy first, so that the clone doesn't nest it.
         self.on_disk = None;
         self.on_disk = Some(Box::new(Self {
             pending: VecDeque::new(),
@@ -102,11 +101,9 @@ impl Acknowledged {
         }
     }
 
-    /// Checks what a new process has loaded, all of which the store must keep from now on.
-    /// `is_damaged` means that a bit has flipped in the files.
+    /// Checks what a new process has loaded, and makes that the expected state from now on.
     ///
-    /// # Errors
-    /// Describes what was lost or changed.
+    /// `is_damaged` means that a bit has flipped in the files, which excuses some losses.
     pub fn loaded(
         &mut self,
         found: &Stored,
@@ -114,7 +111,8 @@ impl Acknowledged {
         is_damaged: bool,
     ) -> Result<(), String> {
         self.crashed_after(found.number);
-        if std::mem::take(&mut self.may_be_shorter) && found.number < self.stored.number {
+        let may_be_shorter = std::mem::take(&mut self.may_be_shorter);
+        if may_be_shorter && found.number < self.stored.number {
             self.stored = found.clone();
             self.wal.truncate(found.log.last() + 1);
         }
@@ -127,6 +125,8 @@ impl Acknowledged {
         self.check(found, wal)
     }
 
+    /// Rebuilds the set of records that a damaged `wal` can't return, or returns with the wrong
+    /// term.
     fn find_lost(&mut self, wal: &mut dyn Wal) {
         self.lost.clear();
 
@@ -145,10 +145,8 @@ impl Acknowledged {
         }
     }
 
-    /// Checks that a load returned exactly the durable batches.
-    ///
-    /// # Errors
-    /// Describes what was lost or changed.
+    /// Checks that a load returned exactly the durable batches, and that every undamaged record is
+    /// readable.
     pub fn check(&mut self, found: &Stored, wal: &mut dyn Wal) -> Result<(), String> {
         if *found != self.stored {
             return Err(format!(
@@ -171,10 +169,9 @@ impl Acknowledged {
         Ok(())
     }
 
-    /// Reads records starting at `first`, and returns their count or the reason the read failed.
+    /// Reads records starting at `first`, and fails if they differ from those written.
     ///
-    /// # Errors
-    /// Fails if the read returns a record that was never written.
+    /// The inner result is the number of records, or the reason why the read failed.
     pub fn check_read(
         &mut self,
         wal: &mut dyn Wal,
@@ -187,7 +184,8 @@ impl Acknowledged {
             Err(error) => return Ok(Err(error.detail())),
         };
 
-        // In place of a lost record, the WAL may return the one that it overwrote.
+        // Ignore a lost record and all after it, because the WAL may return an older one at its
+        // index.
         if let Some(lost) = self.lost.range(first..).next() {
             records.truncate((lost - first) as usize);
         }
@@ -201,10 +199,12 @@ impl Acknowledged {
         Ok(Ok(records.len() as u64))
     }
 
+    /// Updates the expected contents with a batch that has become durable.
     fn apply(&mut self, batch: Persist) {
         if let Some(on_disk) = &mut self.on_disk {
             on_disk.pending.push_back(batch.clone());
         }
+
         let stored = &mut self.stored;
         let is_truncation = batch.is_truncation();
         stored.number = batch.number;
@@ -246,6 +246,7 @@ impl Acknowledged {
     }
 }
 
+/// Formats a store's contents briefly, for error messages.
 fn summary(stored: &Stored) -> String {
     let Stored {
         number,

@@ -1,8 +1,8 @@
-//! A leader has really received votes from a majority, whatever its own tally says.
+//! A leader has received votes from a majority, as counted independently of its own tally.
 //!
 //! The candidate's log determines the voters. If its latest membership may be uncommitted, a
-//! majority of that or any earlier possible membership is enough. Votes from learners and
-//! non-members don't count. See docs/internals/protocol/membership.md#membership.
+//! majority of that or any earlier possible membership is enough. See
+//! docs/internals/protocol/membership.md#membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,6 @@ use hovercraft_core::{MemberId, Membership, NodeId, Term};
 use super::changes::is_quorum;
 use super::violation::{Result, Violation};
 
-/// Number of terms to remember per node.
 const TERMS_MAX: usize = 8;
 
 /// Votes that each candidate has received.
@@ -35,10 +34,8 @@ impl Elected {
         }
     }
 
-    /// Checks a node that has become leader of `term`.
-    ///
-    /// # Errors
-    /// Fails unless its votes form a majority in at least one of `memberships`.
+    /// Checks that the new leader of `term` has a majority of votes in at least one of
+    /// `memberships`.
     pub fn leads<'a>(
         &self,
         node: MemberId,
@@ -54,8 +51,9 @@ impl Elected {
         votes.insert(node);
 
         let memberships: Vec<&Membership> = memberships.collect();
-        let elects = |membership: &&Membership| is_quorum(membership, |id| votes.contains(&id));
-        if memberships.iter().any(elects) {
+        let has_majority =
+            |membership: &&Membership| is_quorum(membership, |id| votes.contains(&id));
+        if memberships.iter().any(has_majority) {
             return Ok(());
         }
 

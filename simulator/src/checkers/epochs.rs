@@ -1,8 +1,8 @@
 //! No two committed memberships share an epoch, and nodes announce only committed ones.
 //!
-//! A joining node starts from the leader's report. That may omit host names, and may contain proven
-//! addresses that aren't in the log yet (see
-//! docs/internals/protocol/networks.md#members-that-move).
+//! A joining node starts from a membership that the leader reports. This report may differ from the
+//! committed one by omitting host names, or by having verified addresses that aren't in the log yet
+//! (see docs/internals/protocol/networks.md#members-that-move).
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ pub struct Epochs {
 }
 
 impl Epochs {
-    /// Creates a checker for a group with the initial membership `first`.
-    pub fn new(first: &Membership) -> Self {
+    /// Creates a checker for a group with the initial membership `initial`.
+    pub fn new(initial: &Membership) -> Self {
         Self {
-            committed: [(first.epoch, first.clone())].into(),
+            committed: [(initial.epoch, initial.clone())].into(),
             reported: Vec::new(),
         }
     }
@@ -34,11 +34,8 @@ impl Epochs {
             .expect("the first membership is committed")
     }
 
-    /// Records a membership that a node has committed.
-    ///
-    /// # Errors
-    /// Fails if a different membership was committed with the same epoch.
-    pub fn committed(&mut self, node: NodeId, membership: &Membership) -> Result {
+    /// Records a committed membership, and fails if a different one has the same epoch.
+    pub fn check_committed(&mut self, node: NodeId, membership: &Membership) -> Result {
         let known = self
             .committed
             .entry(membership.epoch)
@@ -52,10 +49,8 @@ impl Epochs {
         Err(Violation::EpochReused { node, found, known })
     }
 
-    /// Checks the membership that a newly added node starts with.
-    ///
-    /// # Errors
-    /// Fails if its members or roles differ from the committed membership of that epoch.
+    /// Checks that a joining node starts with the members and roles that were committed for its
+    /// epoch.
     pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
         let roles = |membership: &Membership| {
             membership
@@ -70,14 +65,11 @@ impl Epochs {
                 self.reported.push(membership.clone());
                 Ok(())
             }
-            _ => self.committed(node, membership),
+            _ => self.check_committed(node, membership),
         }
     }
 
-    /// Checks a membership that `node` sends to a peer.
-    ///
-    /// # Errors
-    /// Fails if it isn't committed.
+    /// Checks that a membership that `node` sends to a peer has been committed.
     pub fn told(&self, node: NodeId, membership: &Membership) -> Result {
         // The message may omit removed members other than the receiver.
         let matches = |committed: &Membership| {
@@ -116,8 +108,8 @@ mod tests {
             epoch: 2,
             ..group(2)
         };
-        assert_eq!(checker.committed(N1, &next), Ok(()));
-        assert_eq!(checker.committed(N2, &next), Ok(()));
+        assert_eq!(checker.check_committed(N1, &next), Ok(()));
+        assert_eq!(checker.check_committed(N2, &next), Ok(()));
         assert_eq!(checker.told(N2, &next), Ok(()));
 
         let left = |node| Membership {
@@ -125,7 +117,7 @@ mod tests {
             removed: [(node, Incarnation(1))].into(),
             ..group(2)
         };
-        assert_eq!(checker.committed(N1, &left(N1)), Ok(()));
+        assert_eq!(checker.check_committed(N1, &left(N1)), Ok(()));
         assert_eq!(
             checker.told(
                 N1,
@@ -148,8 +140,8 @@ mod tests {
             epoch: 2,
             ..group(2)
         };
-        assert_eq!(checker.committed(N1, &next), Ok(()));
-        assert_eq!(checker.committed(N1, &group(3)), Ok(()));
+        assert_eq!(checker.check_committed(N1, &next), Ok(()));
+        assert_eq!(checker.check_committed(N1, &group(3)), Ok(()));
         assert_eq!(checker.newest(), &next);
     }
 
@@ -163,7 +155,9 @@ mod tests {
         assert!(checker.told(N2, &moved).is_err());
         assert_eq!(checker.joined(N2, &moved), Ok(()));
         assert_eq!(
-            checker.told(N2, &moved).and(checker.committed(N2, &moved)),
+            checker
+                .told(N2, &moved)
+                .and(checker.check_committed(N2, &moved)),
             Ok(())
         );
         assert!(checker.joined(N2, &group(2)).is_err());
@@ -173,7 +167,7 @@ mod tests {
     fn a_reused_epoch_and_uncommitted_memberships_are_found() {
         let mut checker = Epochs::new(&group(3));
         assert!(matches!(
-            checker.committed(N2, &group(2)),
+            checker.check_committed(N2, &group(2)),
             Err(Violation::EpochReused { node: N2, .. })
         ));
         assert!(matches!(

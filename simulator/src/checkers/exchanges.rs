@@ -1,12 +1,12 @@
-//! No two processes reply to each other forever.
+//! Detects processes that reply to each other forever without making progress.
 //!
-//! A datagram sent in response to another continues the same *exchange*. A timer, application or
-//! disk starts a new one, as does a process that makes progress. An endless exchange therefore
-//! generates traffic at network speed without achieving anything.
+//! An *exchange* is a chain of datagrams, each sent in response to the previous one. The checker
+//! limits its length. A new exchange starts with each timer, application or disk event, and
+//! whenever a process makes progress.
 //!
-//! A request that was queued in a router continues its own exchange, not that of the FEEDBACK that
-//! released it. Otherwise, independent requests rejected in turn by a busy worker would count as
-//! one exchange.
+//! A request that leaves a router's queue continues its own exchange, not that of the FEEDBACK that
+//! released it. Otherwise, independent requests that a busy worker rejects in turn would form one
+//! chain.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ pub struct Exchanges {
     len_max: u32,
     /// Length of the chain of datagrams that led to the current step.
     len: u32,
-    /// Each node's [`progress`] as of its last step, indexed by id.
+    /// Each node's last [`progress`], indexed by id.
     progress: Vec<u64>,
     /// Exchange lengths of the requests queued in the router, oldest first.
     waiting: VecDeque<u32>,
@@ -57,11 +57,13 @@ impl Exchanges {
     /// Ends the current exchange if the node has made progress since its last step.
     pub fn acted(&mut self, node: &Node) {
         let id = usize::from(node.me().node().0);
-        let now = progress(node);
+        let current = progress(node);
         if self.progress.len() <= id {
             self.progress.resize(id + 1, 0);
         }
-        if std::mem::replace(&mut self.progress[id], now) != now {
+
+        let previous = std::mem::replace(&mut self.progress[id], current);
+        if previous != current {
             self.end();
         }
     }
@@ -78,10 +80,7 @@ impl Exchanges {
         self.len + 1
     }
 
-    /// Checks that a datagram of kind `what` may continue the current exchange.
-    ///
-    /// # Errors
-    /// Fails if the exchange is longer than any useful one.
+    /// Checks that a datagram of kind `what` doesn't make the current exchange too long.
     pub fn sent(&self, from: Party, what: &'static str) -> Result {
         if self.len < self.len_max {
             Ok(())
@@ -98,7 +97,7 @@ impl Exchanges {
 /// Returns a number that changes whenever a node fetches, stores, commits or executes something,
 /// accepts a direct read, or abandons a fetch.
 ///
-/// Abandoning counts because a leader may do that for a whole series of forwarded request ids.
+/// Abandoned fetches count because a leader may abandon a long series of forwarded requests.
 fn progress(node: &Node) -> u64 {
     let consensus = node.consensus();
     let counters = node.counters();

@@ -1,7 +1,8 @@
 //! An operation never takes effect after its client has abandoned it.
 //!
 //! Each entry in a session carries the lowest seq that the client is still waiting for. A late copy
-//! of an operation below that must not undo later ones. See docs/internals/protocol/sessions.md.
+//! of an operation with a lower seq must be ignored, or it could undo later writes. See
+//! docs/internals/protocol/sessions.md.
 
 use std::collections::BTreeMap;
 
@@ -19,24 +20,29 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Checks the first execution of an operation. [`super::at_most_once`] covers the other
-    /// replicas.
+    /// Checks that an operation that took effect hadn't been abandoned by its client.
     ///
-    /// # Errors
-    /// Fails if an abandoned operation took effect.
-    pub fn applied(&mut self, place @ (index, _): Place, entry: &Entry, effect: Effect) -> Result {
-        if place <= self.executed {
+    /// Only the first execution is checked, because [`super::at_most_once`] covers the other
+    /// replicas.
+    pub fn applied(
+        &mut self,
+        operation_id @ (index, _): Place,
+        entry: &Entry,
+        effect: Effect,
+    ) -> Result {
+        if operation_id <= self.executed {
             return Ok(());
         }
-        self.executed = place;
+        self.executed = operation_id;
 
         let Some(session) = entry.request.session else {
             return Ok(());
         };
-        if !matches!(
+        let took_effect = matches!(
             effect,
             Effect::Wrote | Effect::Queried | Effect::ReadElsewhere | Effect::Refused
-        ) {
+        );
+        if !took_effect {
             return Ok(());
         }
 

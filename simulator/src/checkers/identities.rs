@@ -15,18 +15,16 @@ use super::violation::{Result, Violation};
 #[derive(Debug, Default)]
 pub struct Identities {
     used: BTreeSet<MemberId>,
-    /// Members that have found their current data directory to be stale.
     stale_stores: BTreeSet<MemberId>,
 }
 
 impl Identities {
-    /// Checks the identity of a starting process.
-    ///
-    /// # Errors
-    /// Fails if the process is unaware that it has lost a predecessor's state.
+    /// Checks that a process without a store uses a fresh identity, and that a stale store isn't
+    /// forgotten.
     pub fn starts(&mut self, startup: &Startup) -> Result {
         let member = startup.identity.member;
-        if !self.used.insert(member) && !startup.is_stored {
+        let is_reused = !self.used.insert(member);
+        if is_reused && !startup.is_stored {
             return Err(Violation::IdentityReused { member });
         }
         if self.stale_stores.contains(&member) && startup.stale_store.is_none() {
@@ -36,8 +34,8 @@ impl Identities {
     }
 
     /// Records whether a member's data directory is known to be stale.
-    pub fn set_stale_store(&mut self, member: MemberId, is_known: bool) {
-        if is_known {
+    pub fn set_stale_store(&mut self, member: MemberId, is_stale: bool) {
+        if is_stale {
             self.stale_stores.insert(member);
         } else {
             self.stale_stores.remove(&member);

@@ -24,16 +24,20 @@ struct CommittedEntry {
 }
 
 impl LeaderCompleteness {
-    /// Records that a node in term `now` executes the entry with this `index` and `term`.
-    ///
-    /// # Errors
-    /// Fails if another node executed an entry from a different term at this index.
-    pub fn committed(&mut self, node: NodeId, index: LogIndex, term: Term, now: Term) -> Result {
+    /// Records that a node in `current_term` executes the entry at `index`, and checks that no node
+    /// executed one with a different `term` there.
+    pub fn check_committed(
+        &mut self,
+        node: NodeId,
+        index: LogIndex,
+        term: Term,
+        current_term: Term,
+    ) -> Result {
         let entry = self.committed.entry(index).or_insert(CommittedEntry {
             term,
-            committed_in: now,
+            committed_in: current_term,
         });
-        entry.committed_in = entry.committed_in.min(now);
+        entry.committed_in = entry.committed_in.min(current_term);
         let known = entry.term;
         bound(&mut self.committed);
         if known == term {
@@ -58,10 +62,8 @@ impl LeaderCompleteness {
         self.committed.get(&index).map(|entry| entry.committed_in)
     }
 
-    /// Checks a new leader's log, which starts at `first`.
-    ///
-    /// # Errors
-    /// Fails if it's missing an entry that was committed before `term`.
+    /// Checks that a new leader's log, which starts at `first`, has every entry committed before
+    /// `term`.
     pub fn leads(
         &self,
         node: NodeId,
@@ -92,9 +94,9 @@ mod tests {
 
     fn two_committed() -> LeaderCompleteness {
         let mut checker = LeaderCompleteness::default();
-        assert_eq!(checker.committed(N1, 1, 1, 1), Ok(()));
-        assert_eq!(checker.committed(N1, 2, 1, 1), Ok(()));
-        assert_eq!(checker.committed(N2, 2, 1, 4), Ok(()));
+        assert_eq!(checker.check_committed(N1, 1, 1, 1), Ok(()));
+        assert_eq!(checker.check_committed(N1, 2, 1, 1), Ok(()));
+        assert_eq!(checker.check_committed(N2, 2, 1, 4), Ok(()));
         checker
     }
 
@@ -119,12 +121,12 @@ mod tests {
     #[test]
     fn a_leader_need_not_have_entries_that_were_committed_in_later_terms() {
         let mut checker = two_committed();
-        assert_eq!(checker.committed(N1, 3, 1, 5), Ok(()));
+        assert_eq!(checker.check_committed(N1, 3, 1, 5), Ok(()));
         let has_two = |index| (index <= 2).then_some(1);
         assert_eq!(checker.leads(N2, 3, 1, has_two), Ok(()));
         assert!(checker.leads(N2, 6, 1, has_two).is_err());
         assert_eq!(
-            checker.committed(N2, 3, 1, 2),
+            checker.check_committed(N2, 3, 1, 2),
             Ok(()),
             "the entry was committed before term 3"
         );
@@ -156,6 +158,6 @@ mod tests {
             found: 3,
             known: 1,
         };
-        assert_eq!(checker.committed(N2, 2, 3, 3), Err(twice));
+        assert_eq!(checker.check_committed(N2, 2, 3, 3), Err(twice));
     }
 }

@@ -1,11 +1,8 @@
 //! Local reads never go back in the log, and finish by their deadline.
 //!
-//! A read must also see its position's cluster, at or after that position. See
-//! docs/internals/protocol/services.md#local-reads.
-//!
-//! This checker looks only at where in the log a read runs. [`super::same_log`] and
-//! [`super::same_state`] ensure that the state there is committed, and the swarm verifies the reply
-//! by replaying the log.
+//! A read must also run in the cluster of its requested position, at or after that position. This
+//! checker looks only at where in the log a read runs; the swarm verifies the reply by replaying
+//! the log. See docs/internals/protocol/services.md#local-reads.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +19,6 @@ pub struct LocalReads {
     submitted: u64,
     pending: BTreeMap<LocalReadId, Pending>,
     replies: Vec<LocalReply>,
-    /// The newest state that a read has seen.
     newest: Position,
 }
 
@@ -60,10 +56,7 @@ impl LocalReads {
         );
     }
 
-    /// Checks a node's output, recording any failed read.
-    ///
-    /// # Errors
-    /// Fails if the node would sleep past a read's deadline.
+    /// Records failed reads, and checks that the node doesn't sleep past a pending read's deadline.
     pub fn output(&mut self, node: &Node, output: &Output) -> Result {
         match output {
             Output::LocalReadFailed { id, error } if self.pending.remove(id).is_some() => {
@@ -88,10 +81,8 @@ impl LocalReads {
         Ok(())
     }
 
-    /// Checks and records the result of a read that `applier` has just executed.
-    ///
-    /// # Errors
-    /// Fails if the read saw a partial, stale or foreign state.
+    /// Records the result of a read that `applier` has just executed, and checks that it saw a
+    /// complete and sufficiently recent state.
     pub fn executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
         // The read may already have timed out.
         let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else {
@@ -104,10 +95,10 @@ impl LocalReads {
         }
 
         let state = Position::new(applier.settings().cluster, applier.applied());
-        let is_whole = applier.is_at_index() && applier.halted().is_none();
+        let is_between_entries = applier.is_at_index() && applier.halted().is_none();
         let is_up_to_date =
             state.cluster().agrees_with(after.cluster()) && state.index() >= after.index();
-        if !is_whole || !is_up_to_date {
+        if !is_between_entries || !is_up_to_date {
             let rule = "a local read must run between entries, at or after its position \
                         (docs/internals/protocol/services.md#local-reads)";
             return Err(broken(

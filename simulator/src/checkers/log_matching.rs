@@ -19,42 +19,41 @@ pub struct LogMatching {
 #[derive(Debug)]
 struct KnownEntry {
     entry: Entry,
-    /// Term of the preceding entry, if known.
     before: Option<Term>,
 }
 
 impl LogMatching {
-    /// Checks an entry in a node's log. `before` is the term of the preceding entry, if known;
-    /// comparing it covers the earlier entries by induction.
+    /// Checks that an entry and its `prev_term` match those in every other log with this index and
+    /// term.
     ///
-    /// # Errors
-    /// Fails if another log has a different entry or preceding term at this index and term.
+    /// By induction, comparing the preceding entry's term (if known) covers all earlier entries.
     pub fn holds(
         &mut self,
         node: NodeId,
         index: LogIndex,
         term: Term,
-        before: Option<Term>,
+        prev_term: Option<Term>,
         entry: &Entry,
     ) -> Result {
         let known = self.known.entry((index, term)).or_insert(KnownEntry {
             entry: *entry,
-            before,
+            before: prev_term,
         });
-        let same_before = known.before.is_none() || before.is_none() || known.before == before;
-        if known.entry != *entry || !same_before {
+        let prev_terms_agree =
+            known.before.is_none() || prev_term.is_none() || known.before == prev_term;
+        if known.entry != *entry || !prev_terms_agree {
             return Err(Violation::LogsDiffer {
                 node,
                 index,
                 term,
-                found_before: before.unwrap_or(0),
+                found_before: prev_term.unwrap_or(0),
                 found: Box::new(*entry),
                 known_before: known.before.unwrap_or(0),
                 known: Box::new(known.entry),
             });
         }
 
-        known.before = known.before.or(before);
+        known.before = known.before.or(prev_term);
         bound(&mut self.known);
         Ok(())
     }

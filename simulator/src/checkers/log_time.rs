@@ -14,10 +14,7 @@ pub struct LogTime {
 }
 
 impl LogTime {
-    /// Checks the first execution of an entry.
-    ///
-    /// # Errors
-    /// Fails if its time is earlier than a previous entry's.
+    /// Checks that an entry's time isn't earlier than that of any previous entry.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         // The first entry of a term has no time.
         if index <= self.executed || entry.kind == EntryKind::TermStart {

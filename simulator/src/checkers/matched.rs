@@ -1,7 +1,8 @@
 //! A follower acknowledges only entries that the leader of its term has.
 //!
-//! A wrong acknowledgement loses a write only if the quorum depends on it, which is too rare to
-//! rely on. See docs/internals/protocol/normal-case.md#acknowledgement.
+//! The client history would reveal a wrong acknowledgement only in the rare case that a quorum
+//! depends on it, so each one is checked directly. See
+//! docs/internals/protocol/normal-case.md#acknowledgement.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +18,15 @@ pub struct Matched(BTreeMap<Term, Vec<(LogIndex, Term)>>);
 impl Matched {
     /// Records the log of a new leader, which ends with an entry of its own `term`.
     pub fn leads(&mut self, term: Term, entries: impl Iterator<Item = (LogIndex, Term)>) {
-        let mut starts: Vec<_> = entries.collect();
-        starts.dedup_by_key(|(_, term)| *term);
-        starts.shrink_to_fit();
-        self.0.insert(term, starts);
+        let mut term_starts: Vec<_> = entries.collect();
+        term_starts.dedup_by_key(|(_, term)| *term);
+        term_starts.shrink_to_fit();
+        self.0.insert(term, term_starts);
         bound(&mut self.0);
     }
 
-    /// Checks that a node may acknowledge `index` to the leader of `term`. `found` is the term of
-    /// the node's own entry there.
-    ///
-    /// # Errors
-    /// Fails if the leader has a different entry at `index`.
+    /// Checks that the leader of `term` has the entry that a node acknowledges. `found` is the term
+    /// of the node's entry at `index`.
     pub fn acknowledges(
         &self,
         node: NodeId,
@@ -50,10 +48,8 @@ impl Matched {
         }
     }
 
-    /// Checks that a node in `term` may truncate its entry at `index`, whose term is `removed`.
-    ///
-    /// # Errors
-    /// Fails if the leader has that entry, because it may have counted this node for it.
+    /// Checks that a node doesn't truncate an entry that the leader of `term` has, since the leader
+    /// may have counted it. `removed` is that entry's term.
     pub fn removes(&self, node: NodeId, term: Term, (index, removed): (LogIndex, Term)) -> Result {
         if self.term_at(term, index) != Some(removed) {
             return Ok(());

@@ -4,10 +4,7 @@ use hovercraft_core::{Limits, Node, NodeId};
 
 use super::violation::{Result, Violation};
 
-/// Checks the amount of `what` that a node holds.
-///
-/// # Errors
-/// Fails if `found` exceeds `limit`.
+/// Checks that a node holds at most `limit` of `what`.
 pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
     if found <= limit {
         Ok(())
@@ -22,30 +19,25 @@ pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> R
 }
 
 /// Checks the peak number of entries that a restarted node held in memory while reading its WAL.
-///
-/// A node may hold the largest of: the retention limit, the possibly uncommitted entries, and the
-/// entries before the service's first version. One read (an eighth of the retention limit) is
-/// allowed on top.
-///
-/// # Errors
-/// Fails if the peak exceeds that.
 pub fn restarted(node: &Node, limits: &Limits) -> Result {
     let log = node.consensus().log();
     let commit = node.consensus().commit();
     let retained = limits.retention.entries_max;
-    let undecided = if log.may_compact(commit) {
+    let maybe_uncommitted = if log.may_compact(commit) {
         log.last().saturating_sub(commit)
     } else {
         log.last()
     };
+    // Entries before the service's first version can't be compacted.
     let unversioned = (log.oldest()..=log.last())
         .take_while(|index| log.precedes_version(*index))
         .count();
 
+    let one_read = retained / 8 + 1;
     let limit = retained
-        .max(undecided as usize)
+        .max(maybe_uncommitted as usize)
         .max(unversioned)
-        .saturating_add(retained / 8 + 1);
+        .saturating_add(one_read);
     within(
         node.me().node(),
         "log entries during startup",

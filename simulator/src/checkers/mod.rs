@@ -4,104 +4,28 @@
 //! that need it. A checker never panics: it returns a [`Violation`] and leaves the reaction to its
 //! caller. The operations of a bundle are checked as if they were separate entries.
 //!
-//! The main invariants are specified in docs/internals/protocol/invariants.md.
+//! Each module's summary states its invariant, and docs/internals/protocol/invariants.md specifies
+//! the main ones.
 //!
-//! # Consensus
+//! - **Consensus:** [`one_leader`], [`votes`], [`pre_vote`], [`elected`], [`log_matching`],
+//!   [`leader_completeness`], [`bodies`], [`matched`], [`verified`], [`commit_index`], [`notices`],
+//!   [`changes`], [`epochs`].
+//! - **Execution:** [`same_log`], [`same_state`], [`read_only`], [`replies`], [`same_reply`],
+//!   [`bundled`], [`calls`], [`log_time`], [`local_reads`].
+//! - **Sessions and clients:** [`at_most_once`], [`plain_once`], [`fence`], [`stated`],
+//!   [`session_model`], [`session_use`], [`outcomes`], [`own_fate`], and after the run
+//!   [`history::linearizability`].
+//! - **Storage and recovery:** [`persisted`], [`durable`], [`snapshots`], [`restored`],
+//!   [`archived`], [`identities`], [`clusters`].
+//! - **Network roles:** [`aggregated`], [`admission`], [`routing`], [`sealed`], [`exchanges`].
+//! - **Limits:** [`replier_queue`], [`window`], [`memory`].
+//! - **Single processes:** [`process`], [`self_check`].
 //!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`one_leader`] | Each term has at most one leader |
-//! | [`votes`] | A node votes once per term, and its term never decreases |
-//! | [`pre_vote`] | A node requests votes only after a majority of pre-votes |
-//! | [`elected`] | A leader was elected by a majority |
-//! | [`log_matching`] | Log matching, including each entry's replier |
-//! | [`leader_completeness`] | A new leader holds every committed entry |
-//! | [`bodies`] | An entry is appended with its body, and acknowledged once persisted |
-//! | [`matched`] | A follower acknowledges only its leader's entries, and keeps them |
-//! | [`verified`] | An entry commits only once a majority has persisted it |
-//! | [`commit_index`] | Nodes execute only committed entries |
-//! | [`notices`] | A notice commits at most verified(T) |
-//! | [`changes`] | Memberships change one step at a time, with overlapping majorities |
-//! | [`epochs`] | Each epoch has one membership, which is announced only once committed |
-//!
-//! [`elected`], [`pre_vote`] and [`verified`] count majorities in the memberships of the checked
-//! node's log, including both halves of a joint membership. Each incarnation of a node counts as a
-//! different member.
-//!
-//! # Execution
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`same_log`] | All nodes execute the same entries, with the same repliers, in log order |
-//! | [`same_state`] | Equal logs produce equal states, including the session table |
-//! | [`read_only`] | The service classifies reads, and only the replier executes one |
-//! | [`replies`] | Only the replier answers, with the service's reply, which is cached |
-//! | [`same_reply`] | All replies to a write, or to a read at one entry, are equal |
-//! | [`bundled`] | A node executes exactly the operations in a bundle |
-//! | [`calls`] | The service gets the right timers, session callbacks, time and tokens |
-//! | [`log_time`] | Log time never decreases |
-//! | [`local_reads`] | Local reads are consistent, monotonic and finish in time |
-//!
-//! # Sessions and clients
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`at_most_once`] | An operation takes effect at most once, and equally on all replicas |
-//! | [`plain_once`] | A sessionless request is ordered once while the nodes remember it |
-//! | [`fence`] | An abandoned operation never takes effect |
-//! | [`stated`] | Entries match what clients sent, and direct reads aren't stale |
-//! | [`session_model`] | The session table behaves like a reference model |
-//! | [`session_use`] | A client's seqs, fences and leases are consistent with its packets |
-//! | [`outcomes`] | A client reports only outcomes that its packets justify |
-//! | [`own_fate`] | Each bundled operation keeps its own deadline, kind and outcome |
-//! | [`history::linearizability`] | The client history is linearizable (checked after the run) |
-//!
-//! # Storage and recovery
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`persisted`] | Votes, entries and snapshots are on disk before they are sent or counted |
-//! | [`durable`] | A restart loads everything that was reported as durable |
-//! | [`snapshots`] | Snapshots and logs hold the membership and settings of their index |
-//! | [`restored`] | A replica restored from a snapshot behaves like its source |
-//! | [`archived`] | Replaying an archive reproduces the cluster's state |
-//! | [`identities`] | Identities are never reused, and a known stale store doesn't vote |
-//! | [`clusters`] | Only an operator creates a cluster |
-//!
-//! # Network roles
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`aggregated`] | The aggregator reports only what it received under its arm id |
-//! | [`admission`] | A gateway respects its limit and never rejects what it has admitted |
-//! | [`routing`] | A router uses live workers within their bound, and never idles with work |
-//! | [`sealed`] | Replayed and altered packets are rejected, and nonces never repeat |
-//! | [`exchanges`] | No two processes answer each other forever |
+//! Majorities are counted in the memberships of the checked node's log, including both halves of a
+//! joint membership. Each incarnation of a node counts as a different member.
 //!
 //! Panics on network input need no checker, because every [`crate::NetworkConfig`] can corrupt
-//! datagrams and the [`crate::swarm`] reports a panic as a verdict of its own.
-//!
-//! # Limits
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`replier_queue`] | A replier has at most B pending entries |
-//! | [`window`] | At most P entries are announced but not applied |
-//! | [`memory`] | Every collection is bounded |
-//!
-//! # Single processes
-//!
-//! The checkers in [`process`] follow the messages that one process sends and receives. In
-//! addition, [`self_check`] has each core verify its own data structures.
-//!
-//! | Checker | Invariant |
-//! |---|---|
-//! | [`process::statements`] | A message is justified by its sender's state and role |
-//! | [`process::leader_time`] | A new leader continues log time from the last heartbeat |
-//! | [`process::direct_reads`] | A direct read uses a read index obtained after it arrived |
-//! | [`process::restart`] | A new process waits for PeerHelloAcks and for its replay |
-//! | [`process::witness`] | A witness stores what it hears and rejects stale stores |
-//! | [`process::proposals`] | A leader proposes only what its acknowledgements permit |
+//! datagrams and the [`crate::swarm`] reports any panic.
 
 pub mod admission;
 pub mod aggregated;
@@ -216,29 +140,26 @@ pub struct Checkers {
     aggregated: aggregated::Aggregated,
     numbers: bundled::Numbers,
     archived: archived::Archived,
-    /// See [`WorldConfig::records_states`](crate::WorldConfig::records_states).
     records_states: bool,
-    /// Each node's service activity as of its last executed operation.
     callbacks: BTreeMap<NodeId, ServiceActivity>,
     seen: BTreeMap<NodeId, Seen>,
 }
 
-/// Causes other than writes that may change a service's state.
+/// Tracks what can change a service's state without a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ServiceActivity {
-    /// Number of timer and session callbacks so far.
     callbacks: u64,
     /// The active version. Changing it runs a migration.
     version: u32,
 }
 
 impl Checkers {
-    /// Creates checkers for a group with the initial membership `first`.
+    /// Creates checkers for a group with the `initial` membership.
     ///
     /// All nodes share `config`. `classifiers` holds the version and classifier of each build.
     pub fn new(
         config: &NodeConfig,
-        first: &Membership,
+        initial: &Membership,
         classifiers: Vec<(u32, Classifier)>,
     ) -> Self {
         Self {
@@ -252,7 +173,7 @@ impl Checkers {
             votes: votes::Votes::default(),
             pre_vote: pre_vote::PreVote::default(),
             elected: elected::Elected::default(),
-            epochs: epochs::Epochs::new(first),
+            epochs: epochs::Epochs::new(initial),
             identities: identities::Identities::default(),
             one_leader: one_leader::OneLeader::default(),
             log_matching: log_matching::LogMatching::default(),
@@ -270,7 +191,6 @@ impl Checkers {
             stated: stated::Stated::default(),
             session_model: session_model::SessionModel::default(),
             calls: calls::Calls::default(),
-            // The checker halves these limits to allow for clock drift and different arrival times.
             plain_once: plain_once::PlainOnce::new(config.limits.sessionless),
             log_time: log_time::LogTime::default(),
             same_reply: same_reply::SameReply::default(),
@@ -292,7 +212,6 @@ impl Checkers {
         Self { probe, ..self }
     }
 
-    /// Sets whether to record the states that archive replays are compared with.
     pub(crate) fn recording_states(self, records_states: bool) -> Self {
         Self {
             records_states,
@@ -310,10 +229,9 @@ impl Checkers {
 
     /// Records that a new process starts as `member`.
     ///
-    /// If `remembers` is set, it has the previous process's storage and is bound by its term and
-    /// vote. Otherwise it's a different node under the same name.
-    pub fn started(&mut self, member: MemberId, remembers: bool) {
-        if remembers {
+    /// A process that inherits its predecessor's storage is bound by that process's term and vote.
+    pub fn started(&mut self, member: MemberId, has_storage: bool) {
+        if has_storage {
             self.votes.restarted(member);
         } else {
             self.votes.started(member);
@@ -334,7 +252,6 @@ impl Checkers {
         &self.snapshots
     }
 
-    /// Returns the recorded states of this cluster and its predecessors.
     pub(crate) fn archived(&self) -> &archived::Archived {
         &self.archived
     }
@@ -376,12 +293,10 @@ impl Checkers {
         self.read_only.started(node);
     }
 
-    /// Returns the term of the entry at `index`, if a node has executed it.
     pub(crate) fn committed_term(&self, index: LogIndex) -> Option<Term> {
         self.leader_completeness.term_at(index)
     }
 
-    /// Returns the lowest term in which any node executed the entry at `index`.
     pub(crate) fn committed_in(&self, index: LogIndex) -> Option<Term> {
         self.leader_completeness.committed_in(index)
     }
@@ -397,10 +312,8 @@ impl Checkers {
         self.same_state.adopting.insert(node);
     }
 
-    /// Checks a node that stops of its own accord.
-    ///
-    /// # Errors
-    /// See [`same_state`].
+    /// Checks that a node that stops because its replies changed has a reason to distrust its
+    /// state.
     pub fn stopped(&self, node: NodeId, reason: &StopReason) -> Result {
         let StopReason::ChangedReplies(changed) = reason else {
             return Ok(());
@@ -410,22 +323,16 @@ impl Checkers {
 
     /// Checks the identity that a newly added node stores.
     ///
-    /// This can't wait until the node runs: the process may die first, and the next one would treat
-    /// the identity as an old one.
-    ///
-    /// # Errors
-    /// See [`epochs`].
+    /// The check can't wait until the node runs, because the process may die first, and its
+    /// successor would then load the identity without it counting as new.
     pub(crate) fn stores_identity(&mut self, identity: &Identity) -> Result {
         self.epochs
             .joined(identity.member.node(), &identity.membership)
     }
 
-    /// Checks the member identity that a starting process has chosen.
-    ///
-    /// # Errors
-    /// See [`identities`].
+    /// Checks that a starting process may use the member identity that it has chosen.
     pub fn starts(&mut self, startup: &Startup) -> Result {
-        // An unreplicated node makes no promises.
+        // An unreplicated node never votes or acknowledges, so it may reuse an identity.
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
@@ -443,12 +350,12 @@ impl Checkers {
 
     /// Returns the newest membership that any node has seen committed, if the checkers are on.
     ///
-    /// No running node may be aware of it, because the commit index doesn't survive a restart.
+    /// The running nodes may not know that it's committed, because a restart loses the commit
+    /// index.
     pub(crate) fn newest_membership(&self) -> &Membership {
         self.epochs.newest()
     }
 
-    /// Returns the highest index that any node has executed.
     pub(crate) fn executed(&self) -> LogIndex {
         self.stated.executed()
     }
@@ -464,9 +371,8 @@ impl Checkers {
         std::mem::replace(self, new)
     }
 
-    /// Records the initial membership of a restored cluster.
-    pub(crate) fn restored_with(&mut self, first: &Membership) {
-        self.epochs = epochs::Epochs::new(first);
+    pub(crate) fn restored_with(&mut self, initial: &Membership) {
+        self.epochs = epochs::Epochs::new(initial);
     }
 
     /// Switches to `new` checkers after a recovery made `survivor` the sole member of a new
@@ -485,25 +391,29 @@ impl Checkers {
         self.snapshots.continue_from(applier.applied());
 
         // The survivor may still lead or campaign with votes from the lost nodes.
-        self.seen.entry(id).or_default().led = old.seen.get(&id).map_or(0, |seen| seen.led);
+        let last_term_led = old.seen.get(&id).map_or(0, |seen| seen.led);
+        self.seen.entry(id).or_default().led = last_term_led;
         std::mem::swap(&mut self.pre_vote, &mut old.pre_vote);
 
         old
     }
 
-    /// Records that a node receives a message from another node.
+    /// Records the votes and applied indexes in a message that node `to` receives.
     pub fn received(&mut self, to: NodeId, envelope: &Envelope, message: &Message) {
         let from = envelope.from;
         match message {
-            Message::AppendAck(ack) => self.replier_queue.reported(to, from.node(), ack.applied),
+            Message::AppendAck(ack) => {
+                self.replier_queue
+                    .record_applied(to, from.node(), ack.applied)
+            }
             Message::AggCommit(commit) => {
                 for member in &commit.members {
                     self.replier_queue
-                        .reported(to, member.id.node(), member.applied);
+                        .record_applied(to, member.id.node(), member.applied);
                 }
             }
             Message::VoteReply(reply) if reply.pre && !reply.reject => {
-                self.pre_vote.granted(to, envelope.term, from)
+                self.pre_vote.record_pre_vote(to, envelope.term, from)
             }
             Message::VoteReply(reply) if !reply.pre && !reply.reject => {
                 self.elected.granted(to, envelope.term, from)
@@ -528,9 +438,9 @@ impl Checkers {
             Message::Members(membership) => self.epochs.told(id, membership),
             Message::Arm(arm) => {
                 let membership = node.membership();
-                let committed = node.committed_membership() == membership;
+                let is_committed = node.committed_membership() == membership;
                 self.aggregated
-                    .requests_arming(id, arm, membership, committed)
+                    .requests_arming(id, arm, membership, is_committed)
             }
             // An acknowledgement from an earlier term may refer to a log that has since been
             // replaced.
@@ -545,6 +455,7 @@ impl Checkers {
                 self.votes.votes(me, term, id)?;
                 let memberships = possible_memberships(node);
                 if vote.transfer {
+                    // A leader transfer skips the pre-vote.
                     Ok(())
                 } else {
                     self.pre_vote.requests_votes(me, term, memberships)
@@ -560,8 +471,8 @@ impl Checkers {
         }
     }
 
-    /// Returns whether [`Checkers::sent`] and [`Checkers::received`] need messages of this
-    /// [kind](crate::Flight::what). Others need not be parsed.
+    /// Returns whether messages of this [kind](crate::Flight::what) need to be parsed for the
+    /// checkers.
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
@@ -592,9 +503,6 @@ impl Checkers {
     }
 
     /// Checks a datagram that an aggregator sends.
-    ///
-    /// # Errors
-    /// See [`aggregated`].
     pub fn aggregator_sent(&mut self, number: u16, packet: &Bytes) -> Result {
         self.aggregated.sends(number, packet)
     }
@@ -604,7 +512,7 @@ impl Checkers {
         self.same_reply.answered(node, packet)
     }
 
-    /// Checks an entry that a node has executed, or one operation of a bundle.
+    /// Runs all checks on an operation that a node has just executed.
     pub fn applied(
         &mut self,
         node: &Node,
@@ -619,13 +527,13 @@ impl Checkers {
             part,
             ..
         } = *operation;
-        let place = (index, part.position);
+        let operation_id = (index, part.position);
 
         self.check_against_log(node, operation, applier)?;
         self.check_effect(node, operation, effect, applier)?;
-        self.at_most_once.applied(id, place, entry, effect)?;
-        self.stated.applied(index, entry)?;
-        self.fence.applied(place, entry, effect)?;
+        self.at_most_once.applied(id, operation_id, entry, effect)?;
+        self.stated.check_applied(index, entry)?;
+        self.fence.applied(operation_id, entry, effect)?;
         self.check_sessions(node, operation, effect, applier)?;
 
         // Without a log, nodes don't remember sessionless requests.
@@ -688,11 +596,12 @@ impl Checkers {
         let Some(term) = log.term_at(index) else {
             return Ok(());
         };
-        // Check the commit index first, because the entries before it may be from earlier terms.
+        // Check the commit index before `index`, because an entry from an earlier term commits only
+        // through a later one.
         self.check_commit(node, consensus.commit())?;
         self.check_commit(node, index)?;
         self.leader_completeness
-            .committed(id, index, term, consensus.term())
+            .check_committed(id, index, term, consensus.term())
     }
 
     /// Checks that `node` may regard `index` as committed.
@@ -708,7 +617,8 @@ impl Checkers {
         )
     }
 
-    /// Checks that an operation was allowed to have `effect`.
+    /// Checks an operation's `effect` against its read-only flag, the quota and its client key's
+    /// permissions.
     fn check_effect(
         &mut self,
         node: &Node,
@@ -728,7 +638,8 @@ impl Checkers {
             callbacks: counters.timers_fired + counters.sessions_opened + counters.sessions_ended,
             version: applier.settings().service_version(),
         };
-        if self.callbacks.insert(id, activity) != Some(activity) {
+        let previous_activity = self.callbacks.insert(id, activity);
+        if previous_activity != Some(activity) {
             self.read_only.started(id);
         }
         self.read_only.applied(id, index, entry, effect, hash)?;
@@ -759,7 +670,7 @@ impl Checkers {
             part,
             ..
         } = *operation;
-        let place = (index, part.position);
+        let operation_id = (index, part.position);
         let sessions = applier.sessions();
         self.session_model.start_with(&applier.settings().service);
 
@@ -770,8 +681,8 @@ impl Checkers {
         let effect = if is_skipped { Effect::Wrote } else { effect };
 
         self.session_model
-            .applied(sessions.limits(), place, (entry, body), effect)?;
-        self.session_model.compare(place, entry, sessions)
+            .applied(sessions.limits(), operation_id, (entry, body), effect)?;
+        self.session_model.compare(operation_id, entry, sessions)
     }
 
     /// Records the state after the last operation of an entry, if the world has an archiver.
@@ -800,7 +711,8 @@ impl Checkers {
         self.archived.loaded(cluster, meta, applier, is_damaged)
     }
 
-    /// Checks the service calls caused by an operation. Must follow [`applied`](Self::applied).
+    /// Checks the service calls of an operation that [`applied`](Self::applied) has already
+    /// checked.
     pub(crate) fn called(
         &mut self,
         node: &Node,
@@ -827,7 +739,8 @@ impl Checkers {
         self.calls.applied(&execution, &self.session_model)
     }
 
-    /// Checks the read-only flag of an entry or operation under the active `version`.
+    /// Checks that an entry's read-only flag matches the service's classification of `body` under
+    /// the active `version`. A bundle is a read only if all of its operations are.
     fn check_class(
         &self,
         id: NodeId,
@@ -836,7 +749,7 @@ impl Checkers {
         body: &[u8],
         version: u32,
     ) -> Result {
-        let class = |classify: &Classifier| match entry.request.items(body) {
+        let class_by = |classify: &Classifier| match entry.request.items(body) {
             Some(mut items) => {
                 if items.all(|item| classify(version, &body[item.body]) == Class::Read) {
                     Class::Read
@@ -852,12 +765,12 @@ impl Checkers {
         self.classifiers
             .iter()
             .filter(|(build, _)| *build >= version)
-            .map(|(_, classify)| read_only::marked(id, index, entry, class(classify)))
+            .map(|(_, classify)| read_only::marked(id, index, entry, class_by(classify)))
             .reduce(Result::or)
             .unwrap_or(Ok(()))
     }
 
-    /// Checks a node that has installed a snapshot at `index`.
+    /// Checks a node's state and log after it has installed a snapshot at `index`.
     pub fn installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
         let id = node.me().node();
         self_check::applier(id, applier)?;
@@ -879,9 +792,11 @@ impl Checkers {
         self.check_hash(node, index, applier)
     }
 
+    /// Compares a node's state hash at `index` with the other replicas', unless an injected fault
+    /// has corrupted its state.
     fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
         if (self.probe.is_damaged)(applier) {
-            self.same_state.damaged(id);
+            self.same_state.mark_damaged(id);
             return Ok(());
         }
 
@@ -890,13 +805,15 @@ impl Checkers {
             .applied((id, version), index, same_state::hash_of(applier))
     }
 
-    /// Checks a node that answers a direct read.
+    /// Checks a direct read that a node answers after executing the log up to `applied`.
     pub(crate) fn read_directly(
         &mut self,
         node: &Node,
         applied: LogIndex,
         request: &RequestHead,
     ) -> Result {
+        // A direct read has no entry, so register a synthetic one to have its replies treated as a
+        // read's.
         self.same_reply.ordered(&Entry {
             read_only: true,
             request: *request,
@@ -929,18 +846,15 @@ struct Seen {
     last: LogIndex,
     last_term: Term,
     persisted: LogIndex,
-    /// Last term in which the node was seen as leader.
     led: Term,
-    /// Index of the last membership that the node proposed.
     proposed: LogIndex,
-    /// Index of the last membership that the node committed.
     committed: LogIndex,
     /// The commit index and the term of its entry.
     commit: (LogIndex, Option<Term>),
     summary: Option<Summary>,
 }
 
-/// The part of a node's state that must change for [`Checkers::acted`] to run most of its checks.
+/// The state that [`Checkers::acted`] compares to detect whether a step changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Summary {
     role: Role,
@@ -974,9 +888,8 @@ impl Summary {
     }
 }
 
-/// Checks that inspect a node's state after each step.
 impl Checkers {
-    /// Checks a node that has finished its current work or crashed partway through it.
+    /// Checks a node's consensus state after it has finished a step or crashed partway through it.
     pub fn acted(&mut self, node: &Node) -> Result {
         if self.mode == Mode::Unreplicated {
             return Ok(());
@@ -994,14 +907,15 @@ impl Checkers {
 
         // Fast path: most steps change nothing that the remaining checks look at.
         let summary = Summary::of(node);
-        if self.seen.entry(id).or_default().summary.replace(summary) == Some(summary) {
+        let previous = self.seen.entry(id).or_default().summary.replace(summary);
+        if previous == Some(summary) {
             return Ok(());
         }
 
         let term = consensus.term();
-        let leads = consensus.role() == Role::Leader;
+        let is_leader = consensus.role() == Role::Leader;
         self.votes.enters_term(me, term)?;
-        if leads {
+        if is_leader {
             self.one_leader.leads(me, term)?;
         }
         if consensus.role() == Role::Candidate && consensus.hard_state().vote == Some(me) {
@@ -1009,7 +923,7 @@ impl Checkers {
                 .becomes_candidate(id, term, possible_memberships(node));
         }
         let seen = self.seen.entry(id).or_default();
-        let is_new_leader = leads && std::mem::replace(&mut seen.led, term) != term;
+        let is_new_leader = is_leader && std::mem::replace(&mut seen.led, term) != term;
 
         self.scan_log(node)?;
         let commit = consensus.commit();
@@ -1019,7 +933,8 @@ impl Checkers {
 
         let committed = (commit, log.term_at(commit));
         let seen = self.seen.entry(id).or_default();
-        if std::mem::replace(&mut seen.commit, committed) != committed {
+        let previously_committed = std::mem::replace(&mut seen.commit, committed);
+        if previously_committed != committed {
             self.check_commit(node, commit)?;
         }
         self.scan_memberships(node)?;
@@ -1027,12 +942,14 @@ impl Checkers {
         if is_new_leader {
             self.check_new_leader(node)?;
         }
-        if leads {
+        if is_leader {
             self.check_queues(node)?;
         }
         Ok(())
     }
 
+    /// Records a new leader's log, and checks that it won a majority and holds all committed
+    /// entries.
     fn check_new_leader(&mut self, node: &Node) -> Result {
         let me = node.me();
         let term = node.consensus().term();
@@ -1057,8 +974,8 @@ impl Checkers {
         }
     }
 
-    /// Checks that followers have persisted the uncommitted entries that their leader counts them
-    /// for.
+    /// Checks that each follower has really persisted the match index that the leader `node`
+    /// records for it.
     fn check_followers(&self, node: &Node) -> Result {
         let consensus = node.consensus();
         let members = consensus.membership().members.keys();
@@ -1074,7 +991,8 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks the new part of a node's log.
+    /// Checks the entries that a node has appended since the last scan, and records those it has
+    /// persisted.
     fn scan_log(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let consensus = node.consensus();
@@ -1082,24 +1000,25 @@ impl Checkers {
         let persisted = consensus.persisted();
 
         let seen = self.seen.entry(id).or_default();
-        let unchanged = log.last() >= seen.last
+        let is_append_only = log.last() >= seen.last
             && log
                 .term_at(seen.last)
                 .is_none_or(|term| term == seen.last_term);
-        if !unchanged {
+        if !is_append_only {
             self.matched
                 .removes(id, consensus.term(), (seen.last, seen.last_term))?;
         }
 
-        let after = |index: LogIndex| {
-            if unchanged {
+        // After a truncation, the whole log is scanned again.
+        let resume_after = |index: LogIndex| {
+            if is_append_only {
                 (index + 1).max(log.first())
             } else {
                 log.first()
             }
         };
-        let from = after(seen.last);
-        let persisted_from = after(seen.persisted);
+        let appended_from = resume_after(seen.last);
+        let persisted_from = resume_after(seen.persisted);
         *seen = Seen {
             last: log.last(),
             last_term: log.term_at(log.last()).unwrap_or(0),
@@ -1107,7 +1026,7 @@ impl Checkers {
             ..*seen
         };
 
-        for index in from..=log.last() {
+        for index in appended_from..=log.last() {
             if let Some(record) = log.get(index) {
                 self.check_record(node, index, record)?;
             }
@@ -1121,6 +1040,7 @@ impl Checkers {
         Ok(())
     }
 
+    /// Runs all checks on an entry that has just appeared in a node's log.
     fn check_record(&mut self, node: &Node, index: LogIndex, record: &LogRecord) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();
@@ -1147,7 +1067,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// Checks the memberships in the new part of a node's log.
+    /// Checks the memberships that a node has committed or proposed since the last scan.
     fn scan_memberships(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let consensus = node.consensus();
@@ -1156,62 +1076,64 @@ impl Checkers {
         let term = consensus.term();
         let seen = self.seen.entry(id).or_default();
 
-        let since = log.membership_since();
+        let active_index = log.membership_since();
         let is_membership = |index| {
             log.get(index)
                 .is_some_and(|record| record.entry.kind == EntryKind::Membership)
         };
-        changes::check_active(id, since, (log.first(), log.last()), is_membership)?;
+        changes::check_active(id, active_index, (log.first(), log.last()), is_membership)?;
 
-        let leads = consensus.role() == Role::Leader;
-        if since <= seen.committed && (!leads || since <= seen.proposed) {
+        let is_leader = consensus.role() == Role::Leader;
+        let has_unchecked_proposal = is_leader && active_index > seen.proposed;
+        if active_index <= seen.committed && !has_unchecked_proposal {
             return Ok(());
         }
 
-        let mut before = None;
-        for (at, membership) in log.memberships_from(seen.committed.min(seen.proposed)) {
-            if at <= commit && at >= seen.committed {
-                seen.committed = at;
-                self.epochs.committed(id, membership)?;
+        let mut previous = None;
+        for (index, membership) in log.memberships_from(seen.committed.min(seen.proposed)) {
+            if (seen.committed..=commit).contains(&index) {
+                seen.committed = index;
+                self.epochs.check_committed(id, membership)?;
             }
-            if let Some(before) = before
-                && leads
-                && at > seen.proposed
-                && log.term_at(at) == Some(term)
-            {
+
+            let is_new_proposal =
+                is_leader && index > seen.proposed && log.term_at(index) == Some(term);
+            if is_new_proposal && let Some(previous) = previous {
                 changes::check_proposal(
                     id,
                     term,
-                    before,
-                    (at, membership),
+                    previous,
+                    (index, membership),
                     (commit, log.term_at(commit)),
                 )?;
             }
-            before = Some((at, membership));
+            previous = Some((index, membership));
         }
 
-        if leads {
-            seen.proposed = since;
+        if is_leader {
+            seen.proposed = active_index;
         }
         Ok(())
     }
 
+    /// Checks that a leader's replier queues and window are within their limits.
     fn check_queues(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let consensus = node.consensus();
         let term = consensus.term();
         let log = consensus.log();
-        self.replier_queue.reported(id, id, node.applied());
+        self.replier_queue.record_applied(id, id, node.applied());
         self.replier_queue.leads(id, term);
 
-        let mut from = self.replier_queue.scanned(id);
-        if from == 0 {
-            from = log.last();
-            while from > 0 && log.get(from).is_some_and(|record| record.term == term) {
-                from -= 1;
+        let mut scanned = self.replier_queue.scanned(id);
+        if scanned == 0 {
+            // This is the term's first scan, so skip the entries inherited from earlier terms.
+            scanned = log.last();
+            while scanned > 0 && log.get(scanned).is_some_and(|record| record.term == term) {
+                scanned -= 1;
             }
         }
-        for index in from + 1..=log.last() {
+        for index in scanned + 1..=log.last() {
             let Some(record) = log.get(index) else {
                 continue;
             };
@@ -1233,7 +1155,7 @@ impl Checkers {
                 .check(id, self.limits.replier_queue_max)?;
         }
 
-        let first = self.replier_queue.first(id);
+        let first_request = self.replier_queue.first(id);
         let is_request = |index| {
             log.get(index)
                 .is_some_and(|record| record.entry.is_request())
@@ -1241,7 +1163,7 @@ impl Checkers {
         window::check(
             id,
             term,
-            first,
+            first_request,
             node.applied(),
             log.last(),
             is_request,
@@ -1249,32 +1171,42 @@ impl Checkers {
         )
     }
 
+    /// Checks the sizes of a node's log, unordered set and queues against its limits.
     fn check_memory(&mut self, node: &Node) -> Result {
         let id = node.me().node();
         let log = node.consensus().log();
         let limits = &self.limits;
 
         // Without a WAL, a node retains extra entries for peers that are receiving a snapshot.
-        let held = if self.is_durable {
+        let held_for_peers = if self.is_durable {
             0
         } else {
             limits.snapshots.hold_entries_max
         };
-        let ahead = log.last() - node.applied().min(log.last());
+        let unapplied = log.last() - node.applied().min(log.last());
         // Entries before the service's first version can't be compacted.
-        let early = if log.may_compact(node.applied()) {
+        let uncompactable = if log.may_compact(node.applied()) {
             0
         } else {
             node.applied() as usize
         };
-        let kept = limits.retention.entries_max.max(held).max(early);
-        memory::within(id, "log entries", log.len(), kept + ahead as usize)?;
+        let retained_max = limits
+            .retention
+            .entries_max
+            .max(held_for_peers)
+            .max(uncompactable);
+        memory::within(
+            id,
+            "log entries",
+            log.len(),
+            retained_max + unapplied as usize,
+        )?;
 
         // The limit may be exceeded by bodies returned from a truncated log suffix, and by fetched
         // bodies that entries are waiting for.
         let counters = node.counters();
-        let returned = (counters.entries_replaced + counters.bodies_fetched) as usize;
-        let unordered_max = limits.unordered.count_max + returned;
+        let excess_allowed = (counters.entries_replaced + counters.bodies_fetched) as usize;
+        let unordered_max = limits.unordered.count_max + excess_allowed;
         memory::within(
             id,
             "unordered bodies",
@@ -1282,7 +1214,7 @@ impl Checkers {
             unordered_max,
         )?;
         memory::within(id, "requests to order", node.pending(), unordered_max)?;
-        if returned == 0 {
+        if excess_allowed == 0 {
             memory::within(
                 id,
                 "bytes of unordered bodies",

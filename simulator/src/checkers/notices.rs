@@ -1,7 +1,7 @@
 //! A notice commits only up to verified(T), and never raises it.
 //!
-//! A bug here commits a wrong entry only if the follower's log happens to diverge at that moment.
-//! That's rare, so this checker compares the follower's state before and after every notice. See
+//! Breaking this rule rarely commits a wrong entry, because the follower's log must diverge at that
+//! moment. The checker therefore compares the follower's state before and after every notice. See
 //! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
 
 use hovercraft_core::consensus::{Consensus, Role};
@@ -37,11 +37,9 @@ impl Knowledge {
     }
 }
 
-/// Compares a follower's state `before` and `after` a notice.
-///
-/// # Errors
-/// Fails if the node now relies on an entry that it hasn't verified with this term's leader.
+/// Checks that a notice neither raised a follower's verified index nor committed beyond it.
 pub fn check(node: NodeId, before: Knowledge, after: Knowledge) -> Result {
+    // The verified index starts at 0 in each term.
     let verified = if before.term == after.term {
         before.verified
     } else {

@@ -16,10 +16,7 @@ pub struct OneLeader {
 }
 
 impl OneLeader {
-    /// Records that a node considers itself the leader of a term.
-    ///
-    /// # Errors
-    /// Fails if another node has led this term.
+    /// Records that `node` leads `term`, and fails if another node has led it.
     pub fn leads(&mut self, node: MemberId, term: Term) -> Result {
         let first = *self.leaders.entry(term).or_insert(node);
         bound(&mut self.leaders);

@@ -52,14 +52,11 @@ impl Outcomes {
         self.sent.get(&ticket)
     }
 
-    /// Checks the first packet of each transmission of an operation.
-    ///
-    /// # Errors
-    /// Fails if the client retransmits a sessionless request, or changes the operation's rid,
-    /// session, seq or cluster.
+    /// Checks the first packet of each transmission of an operation. A retransmission needs a
+    /// session, and must keep the rid, seq and cluster.
     pub fn sends(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
-        let (first, at) = *self.sent.entry(ticket).or_insert((*header, now));
-        if header.extensions.session.is_none() && at < now {
+        let (first, first_sent_at) = *self.sent.entry(ticket).or_insert((*header, now));
+        if header.extensions.session.is_none() && first_sent_at < now {
             return self.violation(format!("retransmitted the sessionless {ticket:?}"));
         }
         if !refers_to(header, &first) || header.extensions.cluster != first.extensions.cluster {
@@ -70,8 +67,10 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Records a datagram for a client that accepts replies of up to `reply_max` bytes. `ticket_of`
-    /// maps a header to its operation.
+    /// Records an incoming datagram, and notes the operations that it must complete.
+    ///
+    /// The client accepts replies of up to `reply_max` bytes. `ticket_of` maps a header to its
+    /// operation.
     pub fn receives(
         &mut self,
         from: Address,
@@ -101,12 +100,8 @@ impl Outcomes {
         self.arrived = Some((from, packet.clone()));
     }
 
-    /// Checks the client's `position` at a completion. Must precede [`ended`](Self::ended).
-    ///
-    /// The entry index in the response is verified by [`super::replies`].
-    ///
-    /// # Errors
-    /// Fails if the operation was executed but `position` doesn't cover it.
+    /// Checks that the client's `position` covers an executed operation. Call this before
+    /// [`ended`](Self::ended).
     pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
         let Some((request, _)) = self.sent.get(&completion.ticket) else {
             return Ok(());
@@ -119,14 +114,14 @@ impl Outcomes {
             return Ok(());
         }
 
-        let is_of_cluster = request
+        let is_same_cluster = request
             .extensions
             .cluster
             .is_none_or(|cluster| cluster == position.cluster().0);
         let is_covered = completion
             .entry_index
             .is_none_or(|index| index <= position.index());
-        if is_of_cluster && is_covered {
+        if is_same_cluster && is_covered {
             return Ok(());
         }
 
@@ -136,28 +131,25 @@ impl Outcomes {
         ))
     }
 
-    /// Checks the completion of an operation.
-    ///
-    /// # Errors
-    /// Fails if the operation's packets don't justify its outcome.
+    /// Checks that the packets sent and received justify the outcome of a completed operation.
     pub fn ended(&mut self, completion: &Completion) -> Result {
         let Completion {
             ticket, outcome, ..
         } = completion;
         let request = self.sent.remove(ticket).map(|(request, _)| request);
-        let is_reply = |status, reply: Option<&Bytes>| {
+        let got_reply = |status, reply: Option<&Bytes>| {
             request.is_some_and(|request| self.has_reply(&request, completion, status, reply))
         };
         let is_justified = match outcome {
-            Outcome::Ok(reply) => is_reply(None, Some(reply)),
+            Outcome::Ok(reply) => got_reply(None, Some(reply)),
             Outcome::ServiceError(reason) => {
-                is_reply(Some(ReplyStatus::ServiceError), Some(reason))
+                got_reply(Some(ReplyStatus::ServiceError), Some(reason))
             }
-            Outcome::Expired => is_reply(Some(ReplyStatus::Expired), None),
-            Outcome::ReplyGone => is_reply(Some(ReplyStatus::ReplyGone), None),
-            Outcome::TooLarge { .. } => is_reply(Some(ReplyStatus::TooLarge), None),
+            Outcome::Expired => got_reply(Some(ReplyStatus::Expired), None),
+            Outcome::ReplyGone => got_reply(Some(ReplyStatus::ReplyGone), None),
+            Outcome::TooLarge { .. } => got_reply(Some(ReplyStatus::TooLarge), None),
             Outcome::NotExecuted(NotExecuted::Refused(_)) => {
-                is_reply(Some(ReplyStatus::Refused), None)
+                got_reply(Some(ReplyStatus::Refused), None)
             }
             Outcome::NotExecuted(NotExecuted::Dropped) => request.is_some_and(|request| {
                 request.extensions.session.is_none() && self.has_drop(&request)
@@ -208,11 +200,8 @@ impl Outcomes {
             .any(|(header, _)| header.kind == MessageType::Drop && refers_to(&header, request))
     }
 
-    /// Checks an idle client of `cluster`.
-    ///
-    /// # Errors
-    /// Fails if an operation is still in flight although it was answered or its cluster was
-    /// replaced.
+    /// Checks that an idle client has completed every operation that was answered, or that was sent
+    /// to a cluster other than `cluster`.
     pub fn waits(&mut self, cluster: u64) -> Result {
         self.arrived = None;
         let ignored = self
@@ -225,9 +214,8 @@ impl Outcomes {
 
         let is_stale =
             |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|id| id != cluster);
-        if std::mem::replace(&mut self.cluster, cluster) != cluster
-            && self.sent.values().any(is_stale)
-        {
+        let has_switched = std::mem::replace(&mut self.cluster, cluster) != cluster;
+        if has_switched && self.sent.values().any(is_stale) {
             return self.violation("kept an operation for a replaced cluster".to_owned());
         }
         Ok(())

@@ -75,10 +75,8 @@ impl OwnFate {
         self.names.get(&ticket).copied()
     }
 
-    /// Checks a packet that the client sends. `ticket_of` maps a header to its operation.
-    ///
-    /// # Errors
-    /// Fails if the packet carries a finished or altered operation, or mixes reads and writes.
+    /// Checks that a packet carries only unfinished, unaltered operations of one class. `ticket_of`
+    /// maps a header to its operation.
     pub fn sends(
         &mut self,
         packet: &[u8],
@@ -86,21 +84,24 @@ impl OwnFate {
     ) -> Result {
         let mut first_class = None;
         for (header, payload) in bundles::operations(packet) {
-            // Pulls and inquiries carry an entry index.
-            let is_copy = header.kind == MessageType::Request
+            // Skip pulls and inquiries, which carry an entry index, and session requests and
+            // updates.
+            let is_transmission = header.kind == MessageType::Request
                 && header.first
                 && header.extensions.entry_index.is_none();
             let Some(session) = header.extensions.session else {
                 continue;
             };
-            if !is_copy || session.client == 0 || session.seq == 0 {
+            if !is_transmission || session.client == 0 || session.seq == 0 {
                 continue;
             }
 
-            let name = (session.client, session.seq);
+            let session_seq = (session.client, session.seq);
             let ticket = ticket_of(&header);
-            let is_current =
-                ticket.is_some_and(|ticket| *self.names.entry(ticket).or_insert(name) == name);
+            let is_current = match ticket {
+                Some(ticket) => *self.names.entry(ticket).or_insert(session_seq) == session_seq,
+                None => false,
+            };
             bound(&mut self.names);
 
             let fail = |what| {
@@ -116,17 +117,16 @@ impl OwnFate {
             if !operation.body.starts_with(payload) || (header.last && operation.body != payload) {
                 return fail("with a different body");
             }
-            if *first_class.get_or_insert(operation.class) != operation.class {
+
+            let bundle_class = *first_class.get_or_insert(operation.class);
+            if bundle_class != operation.class {
                 return fail("in a bundle that mixes reads and writes");
             }
         }
         Ok(())
     }
 
-    /// Checks an idle client whose next timer fires at `at`.
-    ///
-    /// # Errors
-    /// Fails if an operation's deadline is earlier.
+    /// Checks that an idle client, whose next timer fires at `at`, doesn't sleep past a deadline.
     pub fn waits(&self, at: Instant) -> Result {
         if let Some((deadline, ticket)) = self.deadlines.first()
             && *deadline < at

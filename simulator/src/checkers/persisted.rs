@@ -9,14 +9,11 @@ use hovercraft_core::{LogIndex, MemberId, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Checks a vote or vote request against the `safe` state on disk. `to` is `None` for the whole
-/// group.
-///
-/// # Errors
-/// Fails if a crash would make the node forget this vote.
+/// Checks that a node has persisted the vote that it grants, or its own vote when it campaigns.
+/// `to` is `None` for the whole group.
 pub fn voted(
     me: MemberId,
-    safe: HardState,
+    on_disk: HardState,
     term: Term,
     to: Option<NodeId>,
     message: &Message,
@@ -27,23 +24,21 @@ pub fn voted(
         _ => return Ok(()),
     };
 
-    if safe.term > term || safe.term == term && safe.vote.map(MemberId::node) == vote {
+    if on_disk.term > term || on_disk.term == term && on_disk.vote.map(MemberId::node) == vote {
         Ok(())
     } else {
         Err(Violation::VoteNotPersisted {
             node: me.node(),
             term,
             vote,
-            safe_term: safe.term,
-            safe_vote: safe.vote,
+            safe_term: on_disk.term,
+            safe_vote: on_disk.vote,
         })
     }
 }
 
-/// Checks an acknowledgement in `term` against the `safe` term on disk.
-///
-/// # Errors
-/// Fails if a crash would let the node follow earlier leaders again.
+/// Checks that a node acknowledges entries only after persisting `term`, so that it can't follow an
+/// earlier leader after a crash. `safe` is the term on disk.
 pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> Result {
     if matched == 0 || safe >= term {
         Ok(())
@@ -52,11 +47,8 @@ pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> 
     }
 }
 
-/// Checks an entry that a node counts or acknowledges. `term` is the entry's term in memory, and
-/// `safe` its term on disk, if it's there.
-///
-/// # Errors
-/// Fails if a crash would lose the entry.
+/// Checks that an entry that a node counts or acknowledges is on disk. `term` is the entry's term
+/// in memory, and `safe` its term on disk.
 pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<Term>) -> Result {
     // Entries that have left memory were checked when they were first counted.
     if index == 0 || term.is_none() || term == safe {
@@ -71,17 +63,16 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
     }
 }
 
-/// Checks that a node may report a snapshot as installed, given the `safe` terms in its WAL.
+/// Checks that a node reports a snapshot as installed only once its WAL records the snapshot's last
+/// entry.
 ///
-/// # Errors
-/// Fails if the WAL doesn't record that the node acknowledged the snapshot's entries. After a crash
-/// with a damaged snapshot, the node would vote without them (see
-/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
-pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
-    if index < safe.base().0 {
+/// Otherwise, after a crash that damages the snapshot, the node would vote without entries that it
+/// has acknowledged (see docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
+pub fn installed(node: NodeId, Installed { index, term }: Installed, wal_terms: &Terms) -> Result {
+    if index < wal_terms.base().0 {
         Ok(())
     } else {
-        counted(node, index, Some(term), safe.term_at(index))
+        counted(node, index, Some(term), wal_terms.term_at(index))
     }
 }
 

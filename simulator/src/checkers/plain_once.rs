@@ -22,7 +22,6 @@ pub struct PlainOnce {
     newer_max: u64,
     executed: LogIndex,
     last: BTreeMap<Digest, Executed>,
-    /// Number of executed sessionless requests from each IP address.
     requests: BTreeMap<IpAddr, u64>,
 }
 
@@ -49,10 +48,8 @@ impl PlainOnce {
         }
     }
 
-    /// Checks the first execution of an entry.
-    ///
-    /// # Errors
-    /// Fails if the same sessionless write was executed recently.
+    /// Checks that a sessionless write wasn't already executed recently enough for the nodes to
+    /// remember it.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         if index <= self.executed {
             return Ok(());
@@ -73,7 +70,7 @@ impl PlainOnce {
             time,
             number,
         };
-        let before = if entry.read_only {
+        let previous = if entry.read_only {
             None
         } else {
             self.last.insert(identity, executed)
@@ -81,14 +78,14 @@ impl PlainOnce {
         bound(&mut self.last);
         bound(&mut self.requests);
 
-        let is_remembered = |before: &Executed| {
-            time.since(before.time) < self.remembered_for
-                && number.saturating_sub(before.number) < self.newer_max
+        let is_remembered = |previous: &Executed| {
+            time.since(previous.time) < self.remembered_for
+                && number.saturating_sub(previous.number) < self.newer_max
         };
-        match before.filter(is_remembered) {
-            Some(before) => Err(Violation::SessionlessExecutedTwice {
+        match previous.filter(is_remembered) {
+            Some(previous) => Err(Violation::SessionlessExecutedTwice {
                 identity,
-                first: before.index,
+                first: previous.index,
                 second: index,
             }),
             None => Ok(()),

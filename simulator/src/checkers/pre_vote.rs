@@ -2,9 +2,6 @@
 //!
 //! It requests votes only if it's a voter with a majority of pre-votes, or if the leader told it to
 //! campaign. See docs/internals/protocol/elections.md#partition-pause-asymmetric-loss.
-//!
-//! The majority is counted in the membership that the node had when it became a candidate. The
-//! request may be sent much later, because the vote must reach the disk first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +17,6 @@ const TERMS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct PreVote {
     granted: BTreeMap<NodeId, BTreeMap<Term, BTreeSet<MemberId>>>,
-    /// Each node's possible memberships at the time it became a candidate.
     campaigned: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
 }
 
@@ -48,7 +44,7 @@ impl PreVote {
     }
 
     /// Records that `node` received a pre-vote from `from`.
-    pub fn granted(&mut self, node: NodeId, term: Term, from: MemberId) {
+    pub fn record_pre_vote(&mut self, node: NodeId, term: Term, from: MemberId) {
         let terms = self.granted.entry(node).or_default();
         terms.entry(term).or_default().insert(from);
         while terms.len() > TERMS_MAX {
@@ -56,10 +52,7 @@ impl PreVote {
         }
     }
 
-    /// Checks a node that requests votes other than for a leader transfer.
-    ///
-    /// # Errors
-    /// Fails unless it's a voter with a majority of pre-votes.
+    /// Checks that a node that requests votes is a voter with a majority of pre-votes.
     pub fn requests_votes<'a>(
         &self,
         node: MemberId,
@@ -74,17 +67,19 @@ impl PreVote {
             .unwrap_or_default();
         granted.insert(node);
 
-        let elects = |membership: &Membership| {
+        let can_win = |membership: &Membership| {
             membership.voters().any(|voter| voter == node)
                 && is_quorum(membership, |id| granted.contains(&id))
         };
-        let mut campaigned = self
+        // The request waits for the vote to reach the disk, so the membership may have changed
+        // since.
+        let mut memberships_at_candidacy = self
             .campaigned
             .get(&node.node())
             .and_then(|terms| terms.get(&term))
             .into_iter()
             .flatten();
-        if memberships.any(elects) || campaigned.any(elects) {
+        if memberships.any(can_win) || memberships_at_candidacy.any(can_win) {
             return Ok(());
         }
 
@@ -115,7 +110,7 @@ mod tests {
     #[test]
     fn a_majority_of_pre_votes_in_the_same_term_is_enough() {
         let mut checker = PreVote::default();
-        checker.granted(N1, 4, M2);
+        checker.record_pre_vote(N1, 4, M2);
         assert_eq!(requests_votes(&checker, M1, 4, &group(3)), Ok(()));
         assert_eq!(
             requests_votes(&PreVote::default(), M1, 1, &group(1)),
@@ -132,7 +127,7 @@ mod tests {
     #[test]
     fn the_membership_may_change_while_the_request_waits_for_the_disk() {
         let mut checker = PreVote::default();
-        checker.granted(N1, 4, M2);
+        checker.record_pre_vote(N1, 4, M2);
         checker.becomes_candidate(N1, 4, [group(3)].iter());
         checker.becomes_candidate(N1, 4, [group(5)].iter());
         assert_eq!(requests_votes(&checker, M1, 4, &group(5)), Ok(()));
@@ -145,7 +140,7 @@ mod tests {
     #[test]
     fn too_few_pre_votes_and_those_of_another_term_or_process_are_found() {
         let mut checker = PreVote::default();
-        checker.granted(N1, 3, M2);
+        checker.record_pre_vote(N1, 3, M2);
         let not_asked = |granted| {
             Err(Violation::MissingPreVotes {
                 node: M1,
@@ -158,7 +153,7 @@ mod tests {
             not_asked(vec![M1])
         );
 
-        checker.granted(N1, 4, M2);
+        checker.record_pre_vote(N1, 4, M2);
         checker.started(N1);
         assert_eq!(
             requests_votes(&checker, M1, 4, &group(3)),
@@ -166,8 +161,8 @@ mod tests {
         );
 
         let mut checker = PreVote::default();
-        checker.granted(N1, 4, M2);
-        checker.granted(N1, 4, M2);
+        checker.record_pre_vote(N1, 4, M2);
+        checker.record_pre_vote(N1, 4, M2);
         assert_eq!(
             requests_votes(&checker, M1, 4, &group(5)),
             not_asked(vec![M1, M2])
@@ -177,18 +172,18 @@ mod tests {
     #[test]
     fn pre_votes_of_non_voters_and_candidates_without_a_vote_are_found() {
         let mut checker = PreVote::default();
-        checker.granted(N1, 4, M3);
+        checker.record_pre_vote(N1, 4, M3);
         assert!(
             requests_votes(&checker, M1, 4, &with_learner(2, 3)).is_err(),
             "a pre-vote of a learner"
         );
-        checker.granted(N1, 4, M2_AGAIN);
+        checker.record_pre_vote(N1, 4, M2_AGAIN);
         assert!(
             requests_votes(&checker, M1, 4, &group(2)).is_err(),
             "a pre-vote of another incarnation"
         );
-        checker.granted(NodeId(3), 4, M1);
-        checker.granted(NodeId(3), 4, M2);
+        checker.record_pre_vote(NodeId(3), 4, M1);
+        checker.record_pre_vote(NodeId(3), 4, M2);
         assert!(
             requests_votes(&checker, M3, 4, &with_learner(2, 3)).is_err(),
             "a learner requests votes"

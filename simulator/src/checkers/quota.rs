@@ -1,14 +1,14 @@
 //! Over quota, exactly the writes that the service disallows are refused, and no replica executes
 //! them.
 //!
-//! [`super::read_only`] checks that they leave the state unchanged. See
-//! docs/internals/protocol/upgrades.md#quota.
+//! See docs/internals/protocol/upgrades.md#quota.
 
 use hovercraft_core::Node;
 use hovercraft_core::applier::{Applier, Committed, Effect};
 
 use super::violation::{Result, Violation};
 
+/// Checks an operation that was ordered while the cluster was over its quota, ignoring all others.
 pub(super) fn applied(
     node: &Node,
     operation: &Committed,

@@ -17,9 +17,6 @@ pub struct ReadOnly {
 }
 
 /// Checks an entry's read-only flag against the `class` that the service assigns to its body.
-///
-/// # Errors
-/// Fails if they disagree.
 pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Result {
     let is_read = entry.kind == EntryKind::Request && class == Class::Read;
     if entry.read_only == is_read {
@@ -36,10 +33,8 @@ impl ReadOnly {
         self.hashes.remove(&node);
     }
 
-    /// Checks an executed entry. `hash` is the resulting state hash, if the service provides one.
-    ///
-    /// # Errors
-    /// Fails if a read ran on a node other than its replier, or the state changed without a write.
+    /// Checks that a read runs only on its replier, and that only a write changes the state. `hash`
+    /// is the resulting state hash, if the service provides one.
     pub fn applied(
         &mut self,
         node: NodeId,
@@ -49,7 +44,7 @@ impl ReadOnly {
         hash: Option<u64>,
     ) -> Result {
         let replier = entry.replier;
-        // The converse isn't required, since a restarted replier skips old reads.
+        // The replier isn't required to run the read, because it skips old reads after a restart.
         if effect == Effect::Queried && replier != node {
             return Err(Violation::ReadOnWrongNode {
                 node,

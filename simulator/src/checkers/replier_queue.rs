@@ -1,11 +1,9 @@
 //! Within a term, no node is the replier of more than B operations that it hasn't reported as
 //! applied.
 //!
-//! The newest bundle counts as one operation. See
+//! The checker rebuilds the queues from the leader's log and the acknowledgements that it received.
+//! Inherited entries are excluded, because another leader chose their repliers. See
 //! docs/internals/protocol/invariants.md#bounded-queues.
-//!
-//! The checker uses the leader's log and the acknowledgements it received, not the leader's own
-//! counts. Inherited entries are excluded, because another leader chose their repliers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -77,7 +75,7 @@ impl ReplierQueue {
     }
 
     /// Records that `node` reported its applied index to `leader`.
-    pub fn reported(&mut self, leader: NodeId, node: NodeId, applied: LogIndex) {
+    pub fn record_applied(&mut self, leader: NodeId, node: NodeId, applied: LogIndex) {
         let known = self.reported.entry((leader, node)).or_default();
         *known = applied.max(*known);
     }
@@ -89,10 +87,8 @@ impl ReplierQueue {
         }
     }
 
-    /// Checks a leader's queues against `limit`, the bound B.
-    ///
-    /// # Errors
-    /// Fails if a queue is too long.
+    /// Removes applied operations from a leader's replier queues, and checks that at most `limit`
+    /// remain in each.
     pub fn check(&mut self, leader: NodeId, limit: usize) -> Result {
         let Some(leading) = self.leaders.get_mut(&leader) else {
             return Ok(());
@@ -104,6 +100,7 @@ impl ReplierQueue {
                 owed.pop_front();
             }
 
+            // The newest bundle counts as one operation.
             let owed = owed
                 .back()
                 .map_or(0, |newest| owed.partition_point(|index| index < newest) + 1);
@@ -141,8 +138,8 @@ mod tests {
         assert_eq!((checker.scanned(N1), checker.first(N1)), (6, 5));
         assert_eq!(checker.check(N1, 2), Ok(()));
         checker.announced(N1, 7, Some((N2, 1)));
-        checker.reported(N1, N2, 5);
-        checker.reported(N1, N2, 3);
+        checker.record_applied(N1, N2, 5);
+        checker.record_applied(N1, N2, 3);
         assert_eq!(checker.check(N1, 2), Ok(()), "an old report does not count");
     }
 

@@ -1,9 +1,8 @@
 //! An applier sends exactly the replies that its work requires.
 //!
-//! A missing or misrouted reply only delays a client, which retransmits. The checker therefore
-//! derives each expected reply from the work, its effect and the service's result, and requires it
-//! by the next flush. [`super::session_model`] checks the effects, and the session table that
-//! answers retransmissions.
+//! Clients would hide a missing or misrouted reply by retransmitting. The checker therefore derives
+//! each expected reply from the work, its effect and the service's result, and requires it to be
+//! sent by the next flush.
 //!
 //! See docs/internals/protocol/normal-case.md#apply-and-reply.
 
@@ -22,7 +21,7 @@ use super::violation::{Result, Violation};
 use crate::bundles;
 use crate::probe::{Action, CallResult, RecordedCall};
 
-/// The error describes the violated rule.
+/// The result of a check, whose error describes the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The replies that the applier of one process has yet to send.
@@ -38,7 +37,6 @@ pub struct Replies {
 struct Owed {
     to: Address,
     rid: u16,
-    /// Session id and seq.
     name: Option<(u64, u64)>,
     contents: Contents,
 }
@@ -63,8 +61,8 @@ impl Contents {
 
     /// Returns the expected reply to a service call. Status and body are unknown if the call wasn't
     /// observed.
-    fn of_call(index: LogIndex, made: Option<&RecordedCall>) -> Self {
-        let (status, body) = match made.map(|made| &made.done.answer) {
+    fn of_call(index: LogIndex, recorded: Option<&RecordedCall>) -> Self {
+        let (status, body) = match recorded.map(|recorded| &recorded.done.answer) {
             Some(CallResult::Reply(body)) => (Some(None), Some(body)),
             Some(CallResult::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
             Some(CallResult::Refused(body)) => (Some(Some(ReplyStatus::Refused)), Some(body)),
@@ -78,8 +76,8 @@ impl Contents {
         }
     }
 
-    /// Returns the session table's reply to a retransmission, if any. An evicted reply uses
-    /// `latest` as its index.
+    /// Returns the reply that the session table gives to a retransmission, if any. A reply that was
+    /// evicted from the cache is reported at index `latest`.
     fn of_table(request: &RequestHead, latest: LogIndex, applier: &Applier) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
 
@@ -168,6 +166,8 @@ impl Replies {
         self.judge(checked.map_err(|rule| format!("{rule} (after entry {})", applier.applied())))
     }
 
+    /// Checks an executed operation's service call and cached reply, and records the reply to
+    /// expect if this node is the replier.
     fn applied(
         &mut self,
         operation: &Committed,
@@ -194,16 +194,17 @@ impl Replies {
             Effect::Queried => Some(Action::Read(body.clone())),
             _ => None,
         };
-        let made = call_of(&request, action, calls, applier)?;
+        let recorded = call_of(&request, action, calls, applier)?;
 
         let contents = match effect {
-            Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, made)),
+            Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, recorded)),
             Effect::Duplicate => Contents::of_table(&request, index, applier),
             Effect::Refused | Effect::Skipped => {
                 Some(Contents::of_status(Some(index), Some(ReplyStatus::Refused)))
             }
             Effect::Expired => Some(Contents::of_status(Some(index), Some(ReplyStatus::Expired))),
             Effect::SessionOpened => {
+                // The new session's id is the index of this entry.
                 request.session = request.session.map(|nonce| Session {
                     client: index,
                     ..nonce
@@ -225,7 +226,7 @@ impl Replies {
             return Ok(());
         }
         let to = match self.translated {
-            Some((at, address)) if at == index => address,
+            Some((translated_index, address)) if translated_index == index => address,
             _ => request.client,
         };
         self.owe(&request, to, contents);
@@ -261,7 +262,7 @@ impl Replies {
         }
     }
 
-    /// Checks a direct read and records the reply it's owed.
+    /// Checks that a direct read was allowed to run, and records the reply to expect.
     fn read(
         &mut self,
         read: &DirectRead,
@@ -285,10 +286,10 @@ impl Replies {
             "a direct read needs an open session of its key, with no cached reply"
         );
 
-        let made = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
+        let recorded = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
         if let Some(time) = *leader_time {
-            let is_stale = made
-                .and_then(|made| made.expiry)
+            let is_stale = recorded
+                .and_then(|recorded| recorded.expiry)
                 .is_some_and(|expiry| expiry <= time);
             invariant!(
                 !is_stale,
@@ -299,14 +300,14 @@ impl Replies {
                 .timers()
                 .iter()
                 .next()
-                .is_some_and(|(at, _)| at <= time);
+                .is_some_and(|(deadline, _)| deadline <= time);
             invariant!(
                 !is_due,
                 "a direct read must wait for the timers that were due before it"
             );
         }
 
-        let mut contents = Contents::of_call(applier.applied(), made);
+        let mut contents = Contents::of_call(applier.applied(), recorded);
         // The service may defer the read to an entry, and only an entry can refuse it.
         match contents.status.flatten() {
             Some(ReplyStatus::Refused) => return Ok(()),
@@ -317,6 +318,7 @@ impl Replies {
         Ok(())
     }
 
+    /// Records that a reply with these `contents`, if any, must be sent to `to`.
     fn owe(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
         let Some(contents) = contents else {
             return;
@@ -335,10 +337,8 @@ impl Replies {
         });
     }
 
-    /// Checks packets that the applier has sent, excluding those pulled by a client.
-    ///
-    /// # Errors
-    /// Fails if a packet starts an unexpected reply.
+    /// Checks that each reply in `packets` is expected, and marks it as sent. Packets that a client
+    /// pulled must be left out.
     pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
         for (to, packet) in packets {
             for (header, payload) in bundles::operations(packet) {
@@ -362,10 +362,7 @@ impl Replies {
         Ok(())
     }
 
-    /// Checks the applier at the end of a flush.
-    ///
-    /// # Errors
-    /// Fails if an expected reply wasn't sent.
+    /// Checks that the applier has sent all expected replies by the end of a flush.
     pub fn flushed(&mut self) -> Result {
         // A reply with an unknown status may legitimately have been withheld.
         let is_certain = |owed: &Owed| {
@@ -387,7 +384,9 @@ impl Replies {
     }
 }
 
-/// Returns the service call that executed `request`, after checking that it's the `expected` one.
+/// Checks that the service was called exactly as `expected` for `request`, with the right context.
+///
+/// Returns that call, or `None` if there was none or the service isn't being observed.
 fn call_of<'a>(
     request: &RequestHead,
     expected: Option<Action>,
@@ -398,20 +397,20 @@ fn call_of<'a>(
 
     let mut requests = calls
         .iter()
-        .filter(|made| matches!(made.call.action, Action::Write(_) | Action::Read(_)));
-    let made = requests.next();
-    let is_expected =
-        made.map(|made| &made.call.action) == expected.as_ref() && requests.next().is_none();
+        .filter(|recorded| matches!(recorded.call.action, Action::Write(_) | Action::Read(_)));
+    let recorded = requests.next();
+    let is_expected = recorded.map(|recorded| &recorded.call.action) == expected.as_ref()
+        && requests.next().is_none();
     // A call that panics isn't recorded.
     invariant!(
         is_expected || applier.counters().reads_panicked > 0,
         "the service must receive exactly the executed requests"
     );
 
-    if let Some(RecordedCall { call, .. }) = made {
-        let operates = request.operates || request.key == 0 && request.session.is_some();
+    if let Some(RecordedCall { call, .. }) = recorded {
+        let is_operator = request.operates || (request.key == 0 && request.session.is_some());
         invariant!(
-            call.context.is_operator() == operates,
+            call.context.is_operator() == is_operator,
             "the service must see the caller's permissions"
         );
         invariant!(
@@ -427,7 +426,7 @@ fn call_of<'a>(
             "the service must see the reply size limit"
         );
     }
-    Ok(made)
+    Ok(recorded)
 }
 
 /// Checks that the reply to a write or refusal was cached, unless the cache is full.
@@ -445,7 +444,7 @@ fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> H
     let is_full = table.cached_bytes() + len + REPLY_COST > table.limits().cache_bytes_max;
     let is_refusal = status.map(|status| status == Some(ReplyStatus::Refused));
 
-    let is_kept = match table.lookup(session.client, request.key, session.seq) {
+    let is_cached = match table.lookup(session.client, request.key, session.seq) {
         Lookup::Executed(Remembered::Reply(cached)) => {
             Some(cached.index) == reply.index
                 && status.is_none_or(|status| status == cached.status)
@@ -456,7 +455,7 @@ fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> H
         Lookup::NoSession | Lookup::NotExecuted | Lookup::BelowWindow => false,
     };
     invariant!(
-        is_kept,
+        is_cached,
         "a session must cache the reply to each write and refusal"
     );
     Ok(())

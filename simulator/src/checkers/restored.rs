@@ -1,8 +1,8 @@
 //! A replica restored from a snapshot behaves like the one that took it.
 //!
-//! A second applier trails the original like a lagging follower. It restores a snapshot whenever
-//! the original takes one, and at random indexes, and must then send the same packets and reach the
-//! same state over the next entries. This also catches state that is missing from both the snapshot
+//! A second applier, the *copy*, restores a snapshot of the original whenever that takes one, and
+//! at random indexes. It then executes the same work for a few entries, and must send the same
+//! packets and reach the same state. This catches even state that is missing from both the snapshot
 //! and the state hash.
 //!
 //! See docs/internals/protocol/invariants.md#same-log-same-state.
@@ -19,9 +19,7 @@ use super::self_check;
 use super::violation::{Result, Violation};
 use crate::bundles;
 
-/// Mean number of entries between random snapshots.
 const RESTORE_INTERVAL: u32 = 128;
-/// Number of entries to execute after a restore before comparing the states.
 const FOLLOW_ENTRIES: u64 = 16;
 
 /// A copy of an applier that is repeatedly restored from the original's snapshots.
@@ -32,7 +30,6 @@ pub struct Restored {
     rng: SmallRng,
     /// Index of the restored snapshot, while the copy is following the original.
     since: Option<LogIndex>,
-    /// Whether to restore a new snapshot at the original's next flush.
     is_due: bool,
 }
 
@@ -48,17 +45,17 @@ impl Restored {
         }
     }
 
-    /// Stops following an original whose state was replaced or no longer results from the log.
+    /// Suspends the comparison, because the original's state was replaced or no longer results from
+    /// the log.
     pub fn stop_following(&mut self) {
         self.since = None;
         self.is_due = false;
     }
 
-    /// Restores the original's current state, unless the copy is still following an earlier
-    /// snapshot. The original must have no unflushed replies.
+    /// Restores the copy from a snapshot of the original, and checks that their states are equal.
     ///
-    /// # Errors
-    /// Fails if the snapshot can't be restored or produces a different state.
+    /// Does nothing while the copy is still following an earlier snapshot. The original must have
+    /// no unflushed replies.
     pub fn restore(&mut self, original: &Applier) -> Result {
         // The original falls behind when it re-executes its log to skip an entry.
         if self.since.is_some() || self.copy.applied() > original.applied() {
@@ -78,10 +75,8 @@ impl Restored {
         self.compare(original, &snapshot)
     }
 
-    /// Executes `work` on the copy, expecting the original's `effect` and `packets`.
-    ///
-    /// # Errors
-    /// Fails if the results differ.
+    /// Executes `work` on the copy, and checks that it produces the original's `effect` and
+    /// `packets`. If the copy isn't following the original, this may schedule a restore instead.
     pub fn follow(
         &mut self,
         work: &Work,
@@ -90,21 +85,22 @@ impl Restored {
         original: &Applier,
     ) -> Result {
         self.is_due = false;
-        // The address is process state rather than replicated state, so the original still has it
-        // when it re-executes the entry after a panic.
+        // A reply address isn't in any snapshot, and the original still has it when it re-executes
+        // an entry after a panic, so the copy must always get it too.
         if matches!(work, Work::ReplyAt(..)) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());
         }
 
         let is_entry = matches!(work, Work::Apply(_));
-        let Some(since) = self.since else {
+        let Some(restored_index) = self.since else {
             self.is_due =
                 is_entry && original.is_at_index() && self.rng.random_ratio(1, RESTORE_INTERVAL);
             return Ok(());
         };
 
-        // These depend on what the process sent earlier, which isn't in any snapshot.
+        // The results of this work depend on what the process sent earlier, which isn't in any
+        // snapshot.
         if matches!(
             work,
             Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }
@@ -126,17 +122,15 @@ impl Restored {
             )));
         }
 
-        if is_entry && original.applied() >= since + FOLLOW_ENTRIES {
+        if is_entry && original.applied() >= restored_index + FOLLOW_ENTRIES {
             self.compare(original, &original.snapshot())?;
             self.since = None;
         }
         Ok(())
     }
 
-    /// Flushes the copy, expecting the `replies` that the original flushed.
-    ///
-    /// # Errors
-    /// Fails if the replies differ or a scheduled restore fails.
+    /// Checks that flushing the copy sends the same `replies` as the original, and then performs
+    /// any scheduled restore.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| {

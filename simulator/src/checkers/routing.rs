@@ -7,10 +7,9 @@
 //! - never reject a request that it has forwarded, or queue one while a worker is free;
 //! - remove a worker only if it leaves or goes silent.
 //!
-//! The checker never counts more unanswered requests than the router. It treats a request as
-//! answered once any FEEDBACK from its worker mentions it, whatever the FEEDBACK's number, and
-//! forgets it exactly at its deadline, even while the router is paused. It also ignores a packet
-//! that the router regards as a duplicate, if that worker did receive the request earlier.
+//! The checker never counts more unanswered requests than the router does. It treats a request as
+//! answered once any FEEDBACK from its worker mentions it, and forgets it exactly at its deadline,
+//! even while the router is paused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,13 +31,11 @@ const MARGIN: Duration = Duration::from_secs(1);
 pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
-    /// Address and epoch of worker processes that have been superseded.
+    /// Address and epoch of superseded worker processes.
     replaced: BTreeSet<(Address, u64)>,
-    /// Unanswered requests.
     passed: BTreeMap<RpcId, Assignment>,
     /// All requests that the current worker processes have received.
     seen: BTreeSet<(Address, RpcId)>,
-    /// The router's `packets_of_known_requests` counter after its previous step.
     copies: u64,
 }
 
@@ -46,7 +43,6 @@ pub struct Routing {
 struct Worker {
     epoch: u64,
     heard: Instant,
-    /// Whether the router has evicted the worker for being silent.
     is_evicted: bool,
 }
 
@@ -69,7 +65,7 @@ impl Routing {
         }
     }
 
-    /// Records FEEDBACK that a worker sends to the router.
+    /// Records the registration, answered requests or departure that a worker reports in FEEDBACK.
     pub fn receive_feedback(&mut self, now: Instant, from: Address, packet: &[u8]) {
         let Ok(packet) = Packet::new_checked(packet) else {
             return;
@@ -122,12 +118,15 @@ impl Routing {
         }
     }
 
+    /// Returns whether a newer process has replaced the one with `epoch` at this address.
     fn is_superseded(&self, address: Address, epoch: u64) -> bool {
         self.current_epoch(address)
             .is_some_and(|current| current != epoch)
             && self.replaced.contains(&(address, epoch))
     }
 
+    /// Registers a worker. If it's a new process, the requests sent to its predecessor are
+    /// forgotten.
     fn register(&mut self, now: Instant, address: Address, epoch: u64) {
         let predecessor = self.current_epoch(address);
         let worker = Worker {
@@ -135,8 +134,8 @@ impl Routing {
             heard: now,
             is_evicted: false,
         };
-        let known = self.workers.insert(address, worker);
-        if known.is_some_and(|known| known.epoch == epoch) {
+        let previous = self.workers.insert(address, worker);
+        if previous.is_some_and(|previous| previous.epoch == epoch) {
             return;
         }
 
@@ -146,10 +145,8 @@ impl Routing {
         self.forget(address);
     }
 
-    /// Checks the packets that the router `sent` in its last step.
-    ///
-    /// # Errors
-    /// Fails if the router broke a rule in the [module documentation](self).
+    /// Checks that the packets the router `sent` in its last step follow the [module's
+    /// rules](self).
     pub fn check(&mut self, now: Instant, router: &Router, sent: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
         // An evicted worker's requests may be reassigned.
@@ -161,7 +158,7 @@ impl Routing {
         }
 
         let copies = router.counters().packets_of_known_requests;
-        let is_copy = std::mem::replace(&mut self.copies, copies) != copies;
+        let is_duplicate = std::mem::replace(&mut self.copies, copies) != copies;
         for (to, packet) in sent {
             let To::One(to) = *to else { continue };
             let Ok(header) =
@@ -177,7 +174,7 @@ impl Routing {
                         client: forwarded.client,
                         rid,
                     };
-                    self.check_forwarded(now, to, rpc, is_copy)?;
+                    self.check_forwarded(now, to, rpc, is_duplicate)?;
                 }
                 (MessageType::Drop, _) => {
                     let rpc = RpcId { client: to, rid };
@@ -192,6 +189,7 @@ impl Routing {
         self.check_queue(router)
     }
 
+    /// Checks that the router doesn't queue requests while it could forward one.
     fn check_queue(&self, router: &Router) -> Result {
         let waiting = router.waiting();
         if waiting == 0 || router.in_flight() >= self.config.in_flight_max {
@@ -209,10 +207,7 @@ impl Routing {
         }
     }
 
-    /// Checks the router's set of workers after a step.
-    ///
-    /// # Errors
-    /// Fails if it dropped a registered worker that neither left nor went silent.
+    /// Checks that the router has dropped only workers that left or went silent.
     pub fn check_workers(&mut self, now: Instant, router: &Router) -> Result {
         let config = &self.config;
         for (&address, worker) in &self.workers {
@@ -232,7 +227,15 @@ impl Routing {
         Ok(())
     }
 
-    fn check_forwarded(&mut self, now: Instant, to: Address, rpc: RpcId, is_copy: bool) -> Result {
+    /// Checks that a request went to a live worker with capacity, and to the same one as its
+    /// earlier packets. `is_duplicate` means that the router recognized the request.
+    fn check_forwarded(
+        &mut self,
+        now: Instant,
+        to: Address,
+        rpc: RpcId,
+        is_duplicate: bool,
+    ) -> Result {
         let is_live = self
             .workers
             .get(&to)
@@ -253,7 +256,7 @@ impl Routing {
         }
 
         let was_seen = !self.seen.insert((to, rpc));
-        if was_seen && is_copy {
+        if was_seen && is_duplicate {
             return Ok(());
         }
 

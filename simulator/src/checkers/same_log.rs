@@ -16,7 +16,6 @@ use super::violation::{Result, Violation};
 #[derive(Debug, Default)]
 pub struct SameLog {
     entries: BTreeMap<Place, Entry>,
-    /// The operation that each node must execute next.
     next: BTreeMap<NodeId, Place>,
 }
 
@@ -31,24 +30,21 @@ impl SameLog {
         self.next.insert(node, (index + 1, 0));
     }
 
-    /// Checks an entry that a node executes, or one operation of a bundle.
-    ///
-    /// # Errors
-    /// Fails if it's out of order, or differs from what another node executed there.
+    /// Checks that a node executes operations in log order, and the same ones as every other node.
     pub fn applied(
         &mut self,
         node: NodeId,
         (index, part): (LogIndex, Part),
         entry: &Entry,
     ) -> Result {
-        let place = (index, part.position);
+        let operation_id = (index, part.position);
         let next = if part.is_last {
             (index + 1, 0)
         } else {
             (index, part.position + 1)
         };
         let expected = self.next.insert(node, next).unwrap_or((1, 0));
-        if place != expected {
+        if operation_id != expected {
             let (next_index, next_position) = expected;
             let previous = if next_position == 0 {
                 next_index - 1
@@ -61,7 +57,8 @@ impl SameLog {
                 previous,
             });
         }
-        let known = *self.entries.entry(place).or_insert(*entry);
+
+        let known = *self.entries.entry(operation_id).or_insert(*entry);
         bound(&mut self.entries);
         if known == *entry {
             return Ok(());

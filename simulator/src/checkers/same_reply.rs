@@ -3,8 +3,9 @@
 //! Replies to a read may differ only if their entry indexes do. See
 //! docs/internals/protocol/invariants.md#consistent-replies.
 //!
-//! The exception is a read in the middle of a bundle, which may have two replies: it runs before
-//! the rest of the bundle, while a copy served as a direct read runs after it, at the same index.
+//! The exception is a read in the middle of a bundle, which may have two replies at one index. In
+//! the bundle it runs before the remaining operations, but a copy served as a direct read runs
+//! after them.
 //!
 //! Only successes, service errors and refusals are compared, and only if they fit in one packet,
 //! because nodes may split larger replies differently.
@@ -40,7 +41,7 @@ struct Reply {
 }
 
 impl SameReply {
-    /// Records an entry that any node executes.
+    /// Records an executed entry if it's a read, so that its replies are compared per index.
     pub fn ordered(&mut self, entry: &Entry) {
         if entry.read_only
             && let Some(session) = entry.request.session
@@ -50,7 +51,8 @@ impl SameReply {
         }
     }
 
-    /// Records an operation that isn't the last in the bundle at `index`.
+    /// Records that an operation isn't the last in the bundle at `index`, so a read may have two
+    /// replies.
     pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
         if entry.read_only
             && let Some(session) = entry.request.session
@@ -60,10 +62,7 @@ impl SameReply {
         }
     }
 
-    /// Checks a packet that a node sends to a client.
-    ///
-    /// # Errors
-    /// Fails if a reply contradicts an earlier one.
+    /// Checks that no reply in a packet to a client contradicts an earlier one.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
         for (header, payload) in bundles::operations(packet) {
             self.check_reply(node, &header, payload)?;
@@ -71,9 +70,10 @@ impl SameReply {
         Ok(())
     }
 
+    /// Compares a reply with the first one to the same operation.
     fn check_reply(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
-        // A refusal counts as the operation's reply, so no other copy may be executed.
-        let is_reply = matches!(
+        // Refusals are compared too, because a refused operation must not be executed later.
+        let has_final_status = matches!(
             header.extensions.status,
             None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused)
         );
@@ -83,7 +83,7 @@ impl SameReply {
         };
         // Replies to session updates say nothing about a write.
         let is_update = session.client != 0 && session.seq == 0;
-        if header.kind != MessageType::Response || !is_reply || !is_whole || is_update {
+        if header.kind != MessageType::Response || !has_final_status || !is_whole || is_update {
             return Ok(());
         }
 
@@ -91,7 +91,8 @@ impl SameReply {
         let seq = session.seq;
         let index = header.extensions.entry_index;
         let is_read = self.reads.contains(&(client, seq));
-        // Only the first reply to a session request explains what's wrong with the client.
+        // Ignore the body of the reply that opens a session, because only its first copy says
+        // what's wrong with the client.
         let body = if index == Some(client) { &[] } else { payload };
         let key = (client, seq, if is_read { index } else { None });
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
@@ -109,6 +110,7 @@ impl SameReply {
             return Ok(());
         }
 
+        // A read in the middle of a bundle may have one other reply.
         if self.inner_reads.contains(&key) {
             let second = self.inner_reads.get_or_insert_with(key, || None);
             if second.get_or_insert_with(|| body.to_vec()) == body {

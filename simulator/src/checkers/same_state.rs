@@ -17,19 +17,14 @@ pub struct SameState {
     hashes: BTreeMap<(LogIndex, u32), u64>,
     /// Nodes whose service a scenario corrupts on purpose.
     pub(super) exempt: BTreeSet<NodeId>,
-    /// Nodes whose state a random fault has ever corrupted.
     damaged: BTreeSet<NodeId>,
     /// Nodes that an operator told to adopt the leader's state after a hash mismatch.
     pub(super) adopting: BTreeSet<NodeId>,
-    /// Nodes that knew they had diverged when they were last idle.
     quarantined: BTreeSet<NodeId>,
 }
 
 impl SameState {
-    /// Checks the state hash of a node that has executed `index` with a build of this `version`.
-    ///
-    /// # Errors
-    /// Fails if another node had a different hash at this index.
+    /// Checks that all builds of this `version` have the same state hash at `index`.
     pub fn applied(
         &mut self,
         (node, version): (NodeId, u32),
@@ -54,7 +49,7 @@ impl SameState {
     }
 
     /// Records that a fault corrupted a node's state, directly or through a snapshot.
-    pub fn damaged(&mut self, node: NodeId) {
+    pub fn mark_damaged(&mut self, node: NodeId) {
         self.damaged.insert(node);
     }
 
@@ -67,10 +62,8 @@ impl SameState {
         }
     }
 
-    /// Checks a diverged node that dispatches work to its applier.
-    ///
-    /// # Errors
-    /// Fails if it knew of the divergence before scheduling the work.
+    /// Checks that a diverged node dispatches only work that it scheduled before it knew of the
+    /// divergence.
     pub fn check_diverged_work(&self, node: NodeId) -> Result {
         if self.quarantined.contains(&node) {
             Err(Violation::DivergedWorks { node })
@@ -79,11 +72,10 @@ impl SameState {
         }
     }
 
-    /// Checks that a node has reason to distrust its own state at `index`.
+    /// Checks that an injected fault explains why a node distrusts its state at `index`.
     ///
-    /// # Errors
-    /// Fails unless a scenario corrupted some state, faults corrupted this node or two others, or
-    /// an operator told this node to adopt a corrupted state.
+    /// A healthy node may also do so if two others are corrupted, or if it was told to adopt a
+    /// corrupted state.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.exempt.is_empty()
             || self.damaged.contains(&node)

@@ -4,9 +4,8 @@
 //! - A protector accepts only unaltered packets that a protector sealed.
 //! - It accepts each request, announcement and member message at most once, and not if it predates
 //!   the protector or is meant for another receiver.
-//! - A node accepts a request only if the reply is small or goes back to the sender. The exception
-//!   is an attacker who reads another host's packets and relays its token to the sender, which is
-//!   beyond what a token can prove.
+//! - A node accepts a request only if the reply is small or goes back to the sender, unless an
+//!   attacker has relayed another host's address token to the sender, which a node can't detect.
 //! - During a key rotation, nodes and network roles know the key of every packet meant for them.
 //!   After the last step, they reject packets under an old key.
 //!
@@ -28,10 +27,16 @@ use crate::flight::Party;
 /// How far ahead a sender's clock may be, in microseconds, for a protector to still recognize
 /// packets that predate it.
 const CLOCK_TOLERANCE: WallTime = 1_000_000;
+/// Number of rotation steps that replace one cluster secret.
+const STEPS_PER_SECRET: u32 = 3;
 /// Minimum body length, in bytes, at which ciphertext won't equal plaintext by chance.
 const PLAINTEXT_LEN_MIN: usize = 8;
 /// Type code of the *forwarded* header extension.
 const FORWARDED: u8 = 6;
+/// Offset of the key's purpose in a seal.
+const PURPOSE_OFFSET: usize = 5;
+/// Offset of the flags in a seal.
+const FLAGS_OFFSET: usize = 7;
 /// Offset of the address token in a seal.
 const TOKEN_AT: usize = 36;
 
@@ -60,7 +65,7 @@ struct ProtectorRecord {
     packets_before: usize,
     /// Latest time at which it sealed a packet, which bounds the timestamps in its salts.
     latest: WallTime,
-    /// Key rotation steps applied to its key file. Three steps replace one secret.
+    /// Key rotation steps applied to its key file.
     steps: u32,
 }
 
@@ -86,12 +91,14 @@ struct PacketName([u8; 28]);
 impl PacketName {
     fn of(wire: &[u8]) -> Option<Self> {
         let mut name = *seal_of(wire)?.first_chunk()?;
-        name[7] = 0;
+        name[FLAGS_OFFSET] = 0;
         Some(Self(name))
     }
 
     fn has(self, purposes: &[Purpose]) -> bool {
-        purposes.iter().any(|purpose| *purpose as u8 == self.0[5])
+        purposes
+            .iter()
+            .any(|purpose| *purpose as u8 == self.0[PURPOSE_OFFSET])
     }
 }
 
@@ -108,16 +115,13 @@ impl SealedPackets {
         ProtectorId(self.protectors.len() - 1)
     }
 
-    /// Records that a protector's key file has had `steps` rotation steps, three per secret.
+    /// Records how many rotation steps a protector's key file has had.
     pub fn set_rotation_steps(&mut self, protector: ProtectorId, steps: u32) {
         self.protectors[protector.0].steps = steps;
     }
 
-    /// Checks a packet whose key a protector doesn't know. Valid only if packets are never
-    /// misdelivered.
-    ///
-    /// # Errors
-    /// Fails if a key rotation locked the sender out too early.
+    /// Checks that a protector wasn't required to have the key of a packet that it couldn't open,
+    /// as when a rotation drops a key too early. Assumes that packets are never misdelivered.
     pub fn check_unknown_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
         let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
         let Some(name) = PacketName::of(wire) else {
@@ -126,14 +130,15 @@ impl SealedPackets {
         let Some(packet) = self.packets.get(&name) else {
             return Ok(());
         };
+
         // Clients have only one key, as does a node that asks to join.
         let needs_key = match party {
             Party::Aggregator(_) => name.has(&[Purpose::Aggregation]),
             Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Reply, Purpose::Refusal]),
             Party::Client(_) | Party::Raw => false,
         };
-        let is_current = (steps / 3..=steps.div_ceil(3)).contains(&packet.secret);
-        if steps > 0 && needs_key && is_current {
+        let required_secrets = steps / STEPS_PER_SECRET..=steps.div_ceil(STEPS_PER_SECRET);
+        if steps > 0 && needs_key && required_secrets.contains(&packet.secret) {
             let what = format!(
                 "has no key for a packet from {} after rotation step {steps}",
                 packet.sender
@@ -143,13 +148,11 @@ impl SealedPackets {
         Ok(())
     }
 
-    /// Checks a packet that a protector sealed at `now` on its own clock.
+    /// Records a packet that a protector sealed at its local time `now`, and checks that it's
+    /// encrypted and doesn't reuse a number.
     ///
     /// `plain` is the packet before sealing, or `None` if the protector generated it. `receiver` is
     /// set if there is only one.
-    ///
-    /// # Errors
-    /// Fails if the packet reuses a number or its body is readable.
     pub fn sealed(
         &mut self,
         protector: ProtectorId,
@@ -176,12 +179,13 @@ impl SealedPackets {
         let is_readable = |plain: &[u8]| {
             plain.len() >= PLAINTEXT_LEN_MIN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain)
         };
-        let body = plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..));
+        let body = plain.and_then(|plain| plain.get(header_len(plain)?..));
         if body.is_some_and(is_readable) {
             return broken("sent an unencrypted body");
         }
 
-        let secret = (protector.steps + 1) / 3;
+        // A protector starts sealing under the next secret at the second step of a rotation.
+        let secret = (protector.steps + 1) / STEPS_PER_SECRET;
         let record = PacketRecord {
             sender,
             receiver,
@@ -208,10 +212,8 @@ impl SealedPackets {
         }
     }
 
-    /// Checks a packet that a protector accepted. `wire` is the packet as it arrived.
-    ///
-    /// # Errors
-    /// Fails if it should have been rejected.
+    /// Checks that a protector was right to accept the packet `wire`, according to the [module's
+    /// rules](self).
     pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
         let broken = |what| {
@@ -233,13 +235,13 @@ impl SealedPackets {
         if !is_unopened && protected(wire) != protected(&packet.wire) {
             return broken(format!("accepted an altered packet from {sender}"));
         }
-        if packet.secret < protector.steps / 3 {
+        if packet.secret < protector.steps / STEPS_PER_SECRET {
             return broken(format!(
                 "accepted a packet from {sender} under a retired key"
             ));
         }
 
-        // The cores themselves recognize replayed replies and FEEDBACK (rules 9 and 15).
+        // The cores themselves recognize replayed replies and FEEDBACK (rules 9 and 15 in keys.md).
         if name.has(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
             return Ok(());
         }
@@ -257,8 +259,10 @@ impl SealedPackets {
             ));
         }
 
-        let has_token_for = |at: Address| {
-            token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())))
+        // A reply may go to another host only if the token was issued to that host and not to the
+        // sender.
+        let has_token_for = |address: Address| {
+            token_of(wire).is_some_and(|token| self.tokens.contains(&(token, address.ip())))
         };
         if let Party::Node(_) = protector.party
             && let Party::Client(number) = sender
@@ -283,8 +287,13 @@ impl SealedPackets {
     }
 }
 
+/// Returns the header length that a packet states in its second byte.
+fn header_len(packet: &[u8]) -> Option<usize> {
+    packet.get(1).copied().map(usize::from)
+}
+
 fn seal_of(wire: &[u8]) -> Option<&[u8; SEALED_KEY_LEN]> {
-    wire.get(..usize::from(*wire.get(1)?))?.last_chunk()
+    wire.get(..header_len(wire)?)?.last_chunk()
 }
 
 fn token_of(wire: &[u8]) -> Option<Token> {
@@ -323,7 +332,8 @@ pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
     HEADER_LEN..HEADER_LEN + len
 }
 
-/// Returns the parts of a sealed packet that forwarding does not change.
+/// Returns the parts of a sealed packet that forwarding doesn't change: all but the header length
+/// and the *forwarded* extension.
 fn protected(wire: &[u8]) -> [Option<&[u8]>; 3] {
     [
         wire.get(..1),

@@ -11,9 +11,6 @@ use crate::flight::Party;
 pub const EVERY: u64 = 32;
 
 /// Checks the internal invariants of a node's applier.
-///
-/// # Errors
-/// Fails if one doesn't hold.
 pub fn applier(node: NodeId, applier: &Applier) -> Result {
     let explain = |invariant| {
         format!(
@@ -38,9 +35,6 @@ impl SelfCheck {
     }
 
     /// Counts a step, calling `check` once per [`EVERY`] steps.
-    ///
-    /// # Errors
-    /// Fails if `check` does.
     pub fn run(&mut self, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
         self.steps = (self.steps + 1) % EVERY;
         if self.steps != 0 {
@@ -51,9 +45,6 @@ impl SelfCheck {
 }
 
 /// Runs `check`, attributing any failure to `party`.
-///
-/// # Errors
-/// Fails if `check` does.
 pub fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
     // A mutant must be caught by its effects, not by the core noticing it.
     #[cfg(feature = "mutations")]

@@ -30,12 +30,10 @@ const FREE_BYTES_MIN: usize = 16 << 20;
 #[derive(Debug, Default)]
 pub struct SessionModel {
     executed: Place,
-    /// Log time after the last entry.
     time: Instant,
     /// The cluster's session expiry, or `None` before the first entry.
     expiry: Option<Duration>,
     sessions: BTreeMap<u64, Session>,
-    /// The active version of the service.
     service: Arc<Descriptor>,
     /// Set while the table holds unknown sessions, inherited through a restore or recovery.
     is_inherited: bool,
@@ -43,7 +41,6 @@ pub struct SessionModel {
     /// timers.
     callbacks: Vec<Action>,
     expired: usize,
-    /// Whether the cache may have evicted a reply.
     was_full: bool,
 }
 
@@ -51,10 +48,8 @@ pub struct SessionModel {
 struct Session {
     /// The client key that opened the session.
     owner: u32,
-    /// The client's address as of the session's last use.
     address: Address,
     is_anonymous: bool,
-    /// Whether the service has been told about the session.
     is_announced: bool,
     last_used_index: LogIndex,
     last_used_time: Instant,
@@ -106,8 +101,8 @@ impl SessionModel {
         }
     }
 
-    /// Takes the active version from a node's settings, unless an entry has set one. In
-    /// `unreplicated` mode, none ever does.
+    /// Initializes the service descriptor from a node's settings, unless an entry has set a
+    /// version, which never happens in `unreplicated` mode.
     pub fn start_with(&mut self, service: &Arc<Descriptor>) {
         if self.service.version() == 0 && service.version() == 0 {
             self.service = Arc::clone(service);
@@ -130,7 +125,7 @@ impl SessionModel {
             };
 
             let is_exact = ClientHello::is_of(client.fingerprint(), new);
-            let can_be_judged =
+            let is_decidable =
                 is_exact || (session.fit == Fit::Covered && former.is_typed() && new.is_typed());
             // The table stores only a fingerprint, and must never trust an incompatible client.
             session.fit = match client.fit(new) {
@@ -138,32 +133,31 @@ impl SessionModel {
                 fit => fit,
             };
 
-            let callback = if can_be_judged {
+            let callback = if is_decidable {
                 session.announce(*id)
             } else {
                 session.end(*id, SessionEnd::Evicted)
             };
             self.callbacks.extend(callback);
-            can_be_judged
+            is_decidable
         });
     }
 
-    /// Checks the first execution of an operation. [`super::at_most_once`] covers the other
-    /// replicas.
+    /// Applies an operation to the model, and checks that its `effect` is the predicted one.
     ///
-    /// # Errors
-    /// Fails if its effect differs from the prediction.
+    /// Only the first execution is checked, because [`super::at_most_once`] covers the other
+    /// replicas.
     pub fn applied(
         &mut self,
         limits: &SessionLimits,
-        place @ (index, _): Place,
+        operation_id @ (index, _): Place,
         (entry, body): (&Entry, &[u8]),
         effect: Effect,
     ) -> Result {
-        if place <= self.executed {
+        if operation_id <= self.executed {
             return Ok(());
         }
-        self.executed = place;
+        self.executed = operation_id;
 
         if self.is_inherited {
             let starts_timeline = entry.kind == EntryKind::Settings
@@ -193,6 +187,8 @@ impl SessionModel {
             }
             _ => return Ok(()),
         };
+
+        // Replicas differ in which of them executes a read.
         let found = if effect == Effect::Queried {
             Effect::ReadElsewhere
         } else {
@@ -228,6 +224,7 @@ impl SessionModel {
         self.expired = self.callbacks.len();
     }
 
+    /// Opens the session with id `index`, evicting others if the table is full.
     fn open(&mut self, limits: &SessionLimits, index: LogIndex, entry: &Entry, body: &[u8]) {
         let owner = entry.request.key;
         while self.sessions.len() >= limits.sessions_max {
@@ -310,6 +307,8 @@ impl SessionModel {
         }
     }
 
+    /// Ends the sessions that a settings entry invalidates through lower limits, revoked keys, a
+    /// new timeline or a new version.
     fn apply_settings(&mut self, limits: &SessionLimits, index: LogIndex, body: &[u8]) {
         while self.sessions.len() > limits.sessions_max {
             let oldest = self.least_recently_used(|_| true);
@@ -328,6 +327,7 @@ impl SessionModel {
         self.change_version(settings.service);
     }
 
+    /// Applies the keep-alives and session closures in a tick entry.
     fn apply_tick(&mut self, index: LogIndex, body: &[u8]) {
         for update in TickEntry::parse(body).unwrap_or_default().updates {
             let session = match self.sessions.get_mut(&update.client) {
@@ -342,17 +342,15 @@ impl SessionModel {
         }
     }
 
-    /// Compares a node's session table with the model after the operation at `place`.
-    ///
-    /// # Errors
-    /// Fails if a session ended too early or too late, or its record differs.
+    /// Checks that a node's session table has the same sessions, windows and cached replies as the
+    /// model.
     pub fn compare(
         &mut self,
-        place @ (index, _): Place,
+        operation_id @ (index, _): Place,
         entry: &Entry,
         table: &SessionTable,
     ) -> Result {
-        if !self.is_after(place) {
+        if !self.is_after(operation_id) {
             return Ok(());
         }
 
@@ -370,9 +368,9 @@ impl SessionModel {
         }
 
         // A request changes only its own session.
-        let (ids, own_seq) = match entry.request.session {
-            Some(own) if entry.kind == EntryKind::Request => {
-                (own.client..=own.client, Some(own.seq))
+        let (ids, request_seq) = match entry.request.session {
+            Some(request) if entry.kind == EntryKind::Request => {
+                (request.client..=request.client, Some(request.seq))
             }
             _ => (0..=u64::MAX, None),
         };
@@ -380,18 +378,22 @@ impl SessionModel {
             let Session {
                 owner,
                 address,
-                first_unacked: first,
+                first_unacked,
                 ref written,
                 ..
             } = *session;
-            let is_right = |seq: u64| match table.lookup(id, owner, seq) {
+            let matches_model = |seq: u64| match table.lookup(id, owner, seq) {
                 Lookup::Executed(_) => written.contains(&seq),
-                Lookup::NotExecuted => seq >= first && !written.contains(&seq),
-                Lookup::BelowWindow => seq < first,
+                Lookup::NotExecuted => seq >= first_unacked && !written.contains(&seq),
+                Lookup::BelowWindow => seq < first_unacked,
                 Lookup::NoSession => false,
             };
-            let mut seqs = [first.saturating_sub(1), first].into_iter().chain(own_seq);
-            if table.owner(id) != Some((address, owner)) || !seqs.all(is_right) {
+
+            // Sample both sides of the window's lower edge, and the request's own seq.
+            let mut seqs = [first_unacked.saturating_sub(1), first_unacked]
+                .into_iter()
+                .chain(request_seq);
+            if table.owner(id) != Some((address, owner)) || !seqs.all(matches_model) {
                 return wrong(format!(
                     "session {id} in the table differs from {:.400}",
                     format!("{session:?}")
@@ -419,27 +421,27 @@ impl SessionModel {
     /// The victim is the least recently used session among the keys with the most sessions. If
     /// `owner` is one of those keys, it loses one of its own.
     fn evict(&mut self, owner: u32) {
-        let count = |key: u32| {
+        let session_count = |key: u32| {
             self.sessions
                 .values()
                 .filter(|session| session.owner == key)
                 .count()
         };
-        let most = self
+        let max_count = self
             .sessions
             .values()
-            .map(|session| count(session.owner))
+            .map(|session| session_count(session.owner))
             .max()
             .unwrap_or_default();
-        let has_most = |key: u32| {
-            if count(owner) >= most {
+        let is_victim_key = |key: u32| {
+            if session_count(owner) >= max_count {
                 key == owner
             } else {
-                count(key) == most
+                session_count(key) == max_count
             }
         };
 
-        let oldest = self.least_recently_used(|session| has_most(session.owner));
+        let oldest = self.least_recently_used(|session| is_victim_key(session.owner));
         self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
     }
 
@@ -461,9 +463,9 @@ impl SessionModel {
         });
     }
 
-    /// Returns whether the model is valid and `place` is the last operation it processed.
-    pub(super) fn is_after(&self, place: Place) -> bool {
-        place == self.executed && !self.is_inherited
+    /// Returns whether the model is valid and this is the last operation that it processed.
+    pub(super) fn is_after(&self, operation_id: Place) -> bool {
+        operation_id == self.executed && !self.is_inherited
     }
 
     pub(super) fn time(&self) -> Instant {
@@ -475,12 +477,10 @@ impl SessionModel {
         self.callbacks.split_at(self.expired)
     }
 
-    /// Returns the client key of an open session.
     pub(super) fn owner(&self, id: u64) -> Option<u32> {
         self.sessions.get(&id).map(|session| session.owner)
     }
 
-    /// Returns whether a session is open and known to the service.
     pub(super) fn is_announced(&self, id: u64) -> bool {
         self.sessions
             .get(&id)

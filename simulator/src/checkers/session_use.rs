@@ -10,8 +10,8 @@
 //!   is always set for the next keep-alive or its retransmission.
 //! - The client acknowledges exactly the events that its application has consumed.
 //!
-//! A client emits packets ahead of earlier completions, so rules involving both are checked when
-//! it's idle.
+//! A client may send a packet before it reports an earlier completion, so rules that involve both
+//! are checked only when it's idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +34,6 @@ pub struct SessionUse {
     current: Option<u64>,
     /// Header and send time of the latest session request's first copy.
     opening: Option<(Header, Instant)>,
-    /// The latest keep-alive or acknowledgement.
     update: Option<Update>,
     /// Whether a session has opened since the last `SessionEnded` event, so that another is due
     /// when it ends.
@@ -46,20 +45,15 @@ pub struct SessionUse {
 struct Update {
     header: Header,
     sent_at: Instant,
-    /// Number of the last event that it acknowledges.
     acknowledged: u64,
 }
 
 #[derive(Debug, Default)]
 struct Session {
-    /// Seqs of the operations in flight.
     open: BTreeSet<u64>,
     highest: u64,
-    /// `highest` when the client was last idle.
     idle_highest: u64,
-    /// The first unacknowledged seq when the client was last idle.
     idle_first_unacked: u64,
-    /// Highest first unacknowledged seq in any packet.
     stated: u64,
     /// Highest first unacknowledged seq known to be in the log.
     fenced: u64,
@@ -91,10 +85,8 @@ impl SessionUse {
         }
     }
 
-    /// Checks the first packet of a request. `is_new` is false for retransmissions.
-    ///
-    /// # Errors
-    /// Fails if the request has a wrong seq or acknowledges an event too early.
+    /// Checks the seqs and event acknowledgement in the first packet of a request. `is_new` is
+    /// false for retransmissions.
     pub fn sends(
         &mut self,
         now: Instant,
@@ -108,11 +100,11 @@ impl SessionUse {
         };
         let id = request.client;
         let is_copy_of = |earlier: &Header| earlier.extensions.session == Some(request);
-        if id == 0
+        let is_new_opening = id == 0
             && self
                 .opening
-                .is_none_or(|(earlier, _)| !is_copy_of(&earlier))
-        {
+                .is_none_or(|(earlier, _)| !is_copy_of(&earlier));
+        if is_new_opening {
             self.opening = Some((*header, now));
         }
         let Some(session) = self.sessions.get_mut(&id) else {
@@ -125,11 +117,11 @@ impl SessionUse {
                 .first_chunk()
                 .map_or(0, |bytes| u64::from_be_bytes(*bytes));
             let is_update = body.len() < Sack::LEN_MIN;
-            if is_update
+            let is_new_update = is_update
                 && self
                     .update
-                    .is_none_or(|earlier| !is_copy_of(&earlier.header))
-            {
+                    .is_none_or(|earlier| !is_copy_of(&earlier.header));
+            if is_new_update {
                 self.update = Some(Update {
                     header: *header,
                     sent_at: now,
@@ -147,8 +139,10 @@ impl SessionUse {
             session.read_after = session.abandoned;
         }
 
-        let is_unused =
-            !is_new || (request.seq > session.idle_highest && session.open.insert(request.seq));
+        let mut is_unused = true;
+        if is_new {
+            is_unused = request.seq > session.idle_highest && session.open.insert(request.seq);
+        }
         let is_in_window = request.seq < request.first_unacked.saturating_add(config.seq_window);
         let has_advanced = request.first_unacked >= session.idle_first_unacked;
         self.require(is_unused, id, "reused a seq for a second operation")?;
@@ -156,10 +150,8 @@ impl SessionUse {
         self.require(has_advanced, id, "left a finished operation unacknowledged")
     }
 
-    /// Checks a datagram that the client `core` has just handled.
-    ///
-    /// # Errors
-    /// Fails if the client opened a session without a reply to its request.
+    /// Records a reply to a session request or update that the client `core` has just handled, and
+    /// checks that a session opens only with such a reply.
     pub fn received(&mut self, packet: &[u8], core: &Client) -> Result {
         let header = Packet::new_checked(packet)
             .and_then(|packet| Header::parse(&packet))
@@ -198,19 +190,20 @@ impl SessionUse {
         self.require(used.is_some(), id, "opened a session without a reply")
     }
 
-    /// Records the outcome of an operation, given its `first` packet and when that was `sent`.
+    /// Records the outcome of an operation, given its first packet and when that was sent.
     pub fn ended(
         &mut self,
-        (first, sent): &(Header, Instant),
+        (header, sent_at): &(Header, Instant),
         outcome: &Outcome,
         config: &ClientConfig,
     ) {
-        let Some(request) = first.extensions.session else {
+        let Some(request) = header.extensions.session else {
             return;
         };
         let Some(session) = self.sessions.get_mut(&request.client) else {
             return;
         };
+
         session.open.remove(&request.seq);
         match outcome {
             Outcome::Unknown | Outcome::ClusterReplaced => {
@@ -218,10 +211,10 @@ impl SessionUse {
             }
             Outcome::Expired => session.has_expired = true,
             Outcome::TooLarge { .. } => {}
-            _ if is_direct(first, config) => {}
-            // Any copy may have been ordered, so assume the first, which claims the least.
+            _ if is_direct(header, config) => {}
+            // It's unknown which copy was ordered. The first gives the weakest lease and fence.
             _ => {
-                session.used = session.used.max(Some(*sent));
+                session.used = session.used.max(Some(*sent_at));
                 session.fenced = session.fenced.max(request.first_unacked);
             }
         }
@@ -240,17 +233,18 @@ impl SessionUse {
         }
     }
 
-    /// Checks an idle client that sleeps from `now` until `at`.
-    ///
-    /// # Errors
-    /// Fails if the client broke a rule in the [module documentation](self).
-    pub fn waits(&mut self, now: Instant, at: Instant, core: &Client) -> Result {
+    /// Checks the sessions of an idle client that sleeps from `now` until `wakes_at`.
+    pub fn waits(&mut self, now: Instant, wakes_at: Instant, core: &Client) -> Result {
         for (&id, session) in &self.sessions {
-            let is_open = session
+            let is_unacknowledged = session
                 .open
                 .first()
                 .is_none_or(|first| session.stated <= *first);
-            self.require(is_open, id, "acknowledged an operation still in flight")?;
+            self.require(
+                is_unacknowledged,
+                id,
+                "acknowledged an operation still in flight",
+            )?;
 
             let is_fenced = session.read_after.is_none_or(|seq| seq < session.fenced);
             self.require(
@@ -272,7 +266,7 @@ impl SessionUse {
         if let Some(id) = current
             && let Some(session) = self.sessions.get(&id)
         {
-            return self.check_current(now, at, core, id, session);
+            return self.check_current(now, wakes_at, core, id, session);
         }
 
         let needs_event = self.owes_end && core.config().session_expiry.is_some();
@@ -280,10 +274,11 @@ impl SessionUse {
         self.require(is_reported, 0, "did not report the end of its session")
     }
 
+    /// Checks the open session's lease, event acknowledgements and keep-alive timer.
     fn check_current(
         &self,
         now: Instant,
-        at: Instant,
+        wakes_at: Instant,
         core: &Client,
         id: u64,
         session: &Session,
@@ -316,7 +311,7 @@ impl SessionUse {
         } else {
             used + expiry / 4
         };
-        self.require(at <= due, id, "has no timer for its next keep-alive")
+        self.require(wakes_at <= due, id, "has no timer for its next keep-alive")
     }
 
     fn require(&self, holds: bool, session: u64, what: &'static str) -> Result {

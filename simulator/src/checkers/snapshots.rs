@@ -1,10 +1,9 @@
-//! A snapshot holds the membership, settings, log time and sessionless writes as of its index.
+//! Checks that a snapshot's membership, settings, log time and sessionless writes match the entries
+//! executed up to its index.
 //!
-//! So does a node's log, even after a snapshot has replaced it. See
+//! A node's log is checked likewise, even after a snapshot has replaced it. [`super::restored`]
+//! checks the applier's part of a snapshot. See
 //! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
-//!
-//! The reference is the sequence of executed entries. [`super::restored`] checks the applier's part
-//! of a snapshot.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -27,7 +26,6 @@ use super::violation::{Result, Violation};
 pub struct Snapshots {
     limits: SessionlessDedupLimits,
     now: Instant,
-    /// Index of the first entry that any node executed.
     first: Option<LogIndex>,
     memberships: BTreeMap<LogIndex, Membership>,
     writes: BTreeMap<Digest, SessionlessWrite>,
@@ -38,9 +36,7 @@ pub struct Snapshots {
 
 #[derive(Debug)]
 struct SessionlessWrite {
-    /// When it first appeared in a log.
     appended_at: Instant,
-    /// Index of its first execution.
     executed: Option<LogIndex>,
 }
 
@@ -69,7 +65,7 @@ impl Snapshots {
         self.memberships.retain(|at, _| *at <= index);
     }
 
-    /// Records an entry in any node's log.
+    /// Records when a sessionless write first appears in any node's log.
     pub fn holds(&mut self, entry: &Entry) {
         if is_sessionless_write(entry) {
             self.writes
@@ -100,10 +96,8 @@ impl Snapshots {
         self.interleavings
     }
 
-    /// Checks the entry that `applier` has just executed.
-    ///
-    /// # Errors
-    /// Fails if the applier hasn't adopted the entry's settings, or disagrees with the node's log.
+    /// Records the entry that `applier` has just executed, and checks that the applier has adopted
+    /// its settings and agrees with the node's log.
     pub fn applied(
         &mut self,
         node: &Node,
@@ -121,17 +115,17 @@ impl Snapshots {
                 }
             }
             EntryKind::Settings => {
-                let place = Place {
+                let site = Place {
                     node: id,
                     index,
                     holder: "applier",
                 };
-                place.compare(
+                site.compare(
                     "settings",
                     &Some(applier.settings()),
                     &Settings::parse(body).as_ref(),
                 )?;
-                place.compare(
+                site.compare(
                     "session limits",
                     applier.sessions().limits(),
                     &applier.settings().sessions,
@@ -151,59 +145,56 @@ impl Snapshots {
         self.check_log(id, node.consensus().log(), applier)
     }
 
-    /// Checks that a node's `log` agrees with its `applier` at the applied index.
-    ///
-    /// # Errors
-    /// Fails if the membership, settings or log time differ.
+    /// Checks that a node's `log` and `applier` agree on the membership, settings and log time at
+    /// the applied index.
     pub fn check_log(&self, node: NodeId, log: &Log, applier: &Applier) -> Result {
         let index = applier.applied();
         if !(log.first() - 1..=log.last()).contains(&index) {
             return Ok(());
         }
 
-        let place = Place {
+        let site = Place {
             node,
             index,
             holder: "log",
         };
         let membership = log.membership_at(index);
         let settings = log.settings_at(index);
-        self.compare(place, membership, settings, log.time_at(index), applier)
+        self.compare(site, membership, settings, log.time_at(index), applier)
     }
 
-    /// Checks the metadata of a snapshot of the applier's current state.
-    ///
-    /// # Errors
-    /// Fails if any of it doesn't match the snapshot's index.
+    /// Checks the metadata of a snapshot just taken of the applier's state.
     pub fn taken(&self, node: &Node, wanted: &SnapshotWanted, applier: &Applier) -> Result {
         let index = applier.applied();
         let log = node.consensus().log();
-        let place = Place {
+        let site = Place {
             node: node.me().node(),
             index,
             holder: "snapshot",
         };
 
         let meta = SnapshotMeta::parse(&wanted.meta)
-            .ok_or_else(|| place.violation("unreadable metadata".into()))?;
+            .ok_or_else(|| site.violation("unreadable metadata".into()))?;
         let term = log.term_at(index).unwrap_or(wanted.term);
-        place.compare(
+        site.compare(
             "last entry",
             &[(meta.index, meta.term), (wanted.index, wanted.term)],
             &[(index, term); 2],
         )?;
         self.compare(
-            place,
+            site,
             &meta.membership,
             &meta.settings,
             meta.log_time,
             applier,
         )?;
-        self.check_sessionless(place, &meta, log)
+        self.check_sessionless(site, &meta, log)
     }
 
-    fn check_sessionless(&self, place: Place, meta: &SnapshotMeta, log: &Log) -> Result {
-        let index = place.index;
+    /// Checks that a snapshot remembers only executed sessionless writes, including all the recent
+    /// ones.
+    fn check_sessionless(&self, site: Place, meta: &SnapshotMeta, log: &Log) -> Result {
+        let index = site.index;
         let mut remembered: Vec<Digest> = meta
             .sessionless
             .iter()
@@ -215,7 +206,7 @@ impl Snapshots {
             None => self.first != Some(1),
         };
         if let Some(identity) = remembered.iter().find(|identity| !is_executed(identity)) {
-            return Err(place.violation(format!(
+            return Err(site.violation(format!(
                 "the sessionless write {identity}, which no entry up to that index contains"
             )));
         }
@@ -229,24 +220,27 @@ impl Snapshots {
                 && log.last().saturating_sub(at) < self.limits.newer_max / 2;
             if is_recent && remembered.binary_search(identity).is_err() {
                 return Err(
-                    place.violation(format!("no record of the sessionless write in entry {at}"))
+                    site.violation(format!("no record of the sessionless write in entry {at}"))
                 );
             }
         }
         Ok(())
     }
 
+    /// Compares the membership, settings and log time of a snapshot or log with the executed
+    /// entries.
     fn compare(
         &self,
-        place: Place,
+        site: Place,
         membership: &Membership,
         settings: &Settings,
         time: Instant,
         applier: &Applier,
     ) -> Result {
-        // Until the first such entry, each node uses the membership and settings it started with.
-        if let Some((_, expected)) = self.memberships.range(..=place.index).next_back() {
-            place.compare("membership", membership, expected)?;
+        // Until a membership or settings entry is executed, each node uses those that it started
+        // with.
+        if let Some((_, expected)) = self.memberships.range(..=site.index).next_back() {
+            site.compare("membership", membership, expected)?;
         }
 
         if applier.settings().service_version() > 0 {
@@ -261,10 +255,10 @@ impl Snapshots {
                 cluster,
                 ..settings.clone()
             };
-            place.compare("settings", &settings, applier.settings())?;
+            site.compare("settings", &settings, applier.settings())?;
         }
 
-        place.compare("log time", &time, &applier.sessions().time())
+        site.compare("log time", &time, &applier.sessions().time())
     }
 }
 

@@ -1,11 +1,11 @@
-//! An entry carries the reply address and first unacknowledged seq that its client sent.
+//! Checks entries and direct reads against what clients sent.
 //!
-//! Neither may change on the way to the leader, even via other nodes. See
-//! docs/internals/protocol/sessions.md.
+//! An entry must carry its client's reply address and first unacknowledged seq, even if other nodes
+//! forwarded the request (see docs/internals/protocol/sessions.md).
 //!
-//! A direct read has no entry. Its node must have executed everything that any node had when the
-//! read was sent (see docs/internals/protocol/normal-case.md#direct-reads). The client history
-//! would reveal a violation only if a write to the same data intervened.
+//! A direct read must see every entry that any node had executed when it was sent (see
+//! docs/internals/protocol/normal-case.md#direct-reads). The client history reveals a stale read
+//! only if it missed a write to the same data.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};
@@ -24,7 +24,6 @@ pub struct Stated {
     /// Additional source addresses of a request, as behind NAT. Keyed by session and rid rather
     /// than seq, because encryption hides all but the first operation of a bundle.
     translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
-    /// Highest index that any node has executed.
     applied: LogIndex,
     /// Term and index of the newest entry in any log.
     newest: (Term, LogIndex),
@@ -67,6 +66,7 @@ impl Stated {
         }
     }
 
+    /// Adds one copy of a request to what is known about its operation.
     fn record(&mut self, from: Address, header: &Header) {
         let Some(session) = header.extensions.session else {
             return;
@@ -120,10 +120,8 @@ impl Stated {
         self.newest = self.newest.max((term, index));
     }
 
-    /// Checks a direct read executed after the entry with this `term` (if known) and `index`.
-    ///
-    /// # Errors
-    /// Fails if a later entry existed before the read was sent.
+    /// Checks that a direct read, executed after the entry with this `term` (if known) and `index`,
+    /// didn't miss an entry that existed when it was sent.
     pub fn reads(
         &self,
         node: NodeId,
@@ -137,23 +135,28 @@ impl Stated {
             return Ok(());
         };
 
-        let after = if term == Some(newest.0) {
-            after.max(newest.1)
+        // Within the newest entry's term, the read must also cover entries not yet executed back
+        // then.
+        let (newest_term, newest_index) = newest;
+        let required_index = if term == Some(newest_term) {
+            after.max(newest_index)
         } else {
             after
         };
-        if index >= after {
+        if index >= required_index {
             Ok(())
         } else {
-            Err(Violation::ReadTooEarly { node, index, after })
+            Err(Violation::ReadTooEarly {
+                node,
+                index,
+                after: required_index,
+            })
         }
     }
 
-    /// Checks an executed entry. Requests from outside the simulated world are ignored.
-    ///
-    /// # Errors
-    /// Fails if it differs from what its client sent.
-    pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
+    /// Checks that an executed entry matches what its client sent. Requests from outside the
+    /// simulated world are ignored.
+    pub fn check_applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         self.applied = self.applied.max(index);
         let request = &entry.request;
 
@@ -239,14 +242,14 @@ mod tests {
         checker.sends(CLIENT, &request(9, 4));
         checker.sends(CLIENT, &request(9, 6));
         for first_unacked in [4, 5, 6] {
-            assert_eq!(checker.applied(1, &entry(9, first_unacked)), Ok(()));
+            assert_eq!(checker.check_applied(1, &entry(9, first_unacked)), Ok(()));
         }
         assert_eq!(
-            checker.applied(1, &entry(8, 0)),
+            checker.check_applied(1, &entry(8, 0)),
             Ok(()),
             "this request came from elsewhere"
         );
-        assert_eq!(checker.applied(1, &Entry::term_start()), Ok(()));
+        assert_eq!(checker.check_applied(1, &Entry::term_start()), Ok(()));
     }
 
     #[test]
@@ -257,7 +260,7 @@ mod tests {
         moved.request.rid = 8;
         for wrong in [entry(9, 3), entry(9, 0), entry(9, 5), moved] {
             assert!(matches!(
-                checker.applied(1, &wrong),
+                checker.check_applied(1, &wrong),
                 Err(Violation::RequestAltered { .. })
             ));
         }

@@ -1,16 +1,12 @@
-//! A node commits only entries that really are committed.
+//! A node commits an entry only once a majority has persisted it.
 //!
-//! The first node to commit an index needs a majority that has persisted the entry, and a majority
-//! that has persisted an entry from the current term at or after that index. ("After", because a
-//! lagging follower may be the first to hear the aggregator's announcement.) Majorities are counted
-//! in the node's membership at that entry, or in any later one in its log.
+//! When an index is first committed, a majority must have persisted that entry, and a majority must
+//! have persisted an entry of the current term at or after it. A later entry counts because a
+//! lagging follower may be the first to hear the aggregator's announcement. All other nodes must
+//! then commit the same entry.
 //!
-//! All other nodes must commit the same entry. This catches a follower that commits a divergent
-//! entry beyond verified(T) before it's executed.
-//!
-//! Everything that a node has *ever* persisted counts towards a majority. That's safe: if it later
-//! overwrote an entry from the term in which that was committed, it did so for a later leader,
-//! which had the entry too.
+//! An entry counts even if the node has since overwritten it. This is safe because only a later
+//! leader can overwrite it, and that leader has every committed entry.
 //!
 //! See docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body.
 
@@ -25,7 +21,6 @@ use super::violation::{Result, Violation};
 /// Committed entries, and the nodes that hold uncommitted ones.
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// Members that have persisted each uncommitted entry.
     holders: BTreeMap<(LogIndex, Term), BTreeSet<MemberId>>,
     /// Terms of recent committed entries, up to `last`.
     committed: BTreeMap<LogIndex, Term>,
@@ -49,10 +44,7 @@ impl Verified {
         self.holders.entry((index, term)).or_default().insert(node);
     }
 
-    /// Checks that a leader may count `follower` towards committing an entry.
-    ///
-    /// # Errors
-    /// Fails if the entry is uncommitted and the follower never persisted it.
+    /// Checks that `follower` has persisted an uncommitted entry that its leader counts it for.
     pub fn counts(
         &self,
         leader: NodeId,
@@ -73,11 +65,11 @@ impl Verified {
         })
     }
 
-    /// Checks a node in term `current` that commits `index`. `memberships` are those in its log
-    /// from `index` on.
+    /// Checks that a node in term `current` may commit `index`, and records the newly committed
+    /// entries.
     ///
-    /// # Errors
-    /// Fails if its entry differs from the committed one, or can't be committed yet.
+    /// `memberships` are those in the node's log from `index` on. A majority of any of them is
+    /// enough.
     pub fn commits<'a>(
         &mut self,
         node: NodeId,
@@ -102,22 +94,24 @@ impl Verified {
             };
         }
 
-        let held = self
+        let persisted_by = self
             .holders
             .get(&(index, term))
             .cloned()
             .unwrap_or_default();
         let memberships: Vec<&Membership> = memberships.collect();
-        let has_quorum = |held: &BTreeSet<MemberId>| {
+        let has_quorum = |members: &BTreeSet<MemberId>| {
             memberships
                 .iter()
-                .any(|membership| is_quorum(membership, |id| held.contains(&id)))
+                .any(|membership| is_quorum(membership, |id| members.contains(&id)))
         };
-        let mut current_entries = self
+        let mut current_term_entries = self
             .holders
             .range((index, 0)..)
             .filter(|((_, term), _)| *term == current);
-        if !has_quorum(&held) || !current_entries.any(|(_, held)| has_quorum(held)) {
+        if !has_quorum(&persisted_by)
+            || !current_term_entries.any(|(_, members)| has_quorum(members))
+        {
             let voters = memberships
                 .first()
                 .into_iter()
@@ -128,7 +122,7 @@ impl Verified {
                 current,
                 index,
                 term,
-                held: held.into_iter().collect(),
+                held: persisted_by.into_iter().collect(),
                 voters,
             });
         }

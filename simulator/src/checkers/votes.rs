@@ -1,12 +1,11 @@
 //! A node votes once per term, and its term never decreases.
 //!
-//! A process may lose what it knows, but not what it has *promised*. A node that restarts with its
-//! storage is bound by all its earlier votes, including those for itself, so its term is at least
-//! that of the last one.
+//! A node that restarts with its storage is bound by all its earlier votes, including those for
+//! itself, so its term is at least that of its last vote.
 //!
-//! A process that restarts without storage is a different node, which the others must ignore. If
-//! they didn't, [`super::one_leader`] and [`super::leader_completeness`] would catch the
-//! consequences. See docs/internals/protocol/invariants.md#rafts-guarantees.
+//! A process that restarts without storage is a different node, which the others must ignore.
+//! Otherwise, [`super::one_leader`] and [`super::leader_completeness`] catch the consequences. See
+//! docs/internals/protocol/invariants.md#rafts-guarantees.
 
 use std::collections::BTreeMap;
 
@@ -38,17 +37,14 @@ impl Votes {
     /// Records that `node` restarts with its storage.
     pub fn restarted(&mut self, node: MemberId) {
         let promised = self.nodes.entry(node).or_default();
-        // The node may forget a term in which it promised nothing.
+        // The node may forget a term in which it didn't vote.
         promised.term = promised
             .granted
             .last_key_value()
             .map_or(0, |(term, _)| *term);
     }
 
-    /// Checks that a node may be in this term.
-    ///
-    /// # Errors
-    /// Fails if it has been in a later term.
+    /// Records a node's current term, and fails if it has been in a later one.
     pub fn enters_term(&mut self, node: MemberId, term: Term) -> Result {
         let promised = self.nodes.entry(node).or_default();
         if term < promised.term {
@@ -62,10 +58,8 @@ impl Votes {
         Ok(())
     }
 
-    /// Records a node's vote for `candidate`, which may be the node itself.
-    ///
-    /// # Errors
-    /// Fails if it already voted for another candidate in that term.
+    /// Records a node's vote for `candidate`, and fails if it already voted for another in that
+    /// term.
     pub fn votes(&mut self, node: MemberId, term: Term, candidate: NodeId) -> Result {
         let granted = &mut self.nodes.entry(node).or_default().granted;
         let first = *granted.entry(term).or_insert(candidate);

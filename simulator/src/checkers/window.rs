@@ -1,32 +1,32 @@
 //! A leader has at most P requests that it has proposed but not applied.
 //!
-//! Inherited entries don't count, because it didn't propose them. Neither do entries other than
-//! requests, which are rare and have no client waiting. See
+//! Entries inherited from earlier leaders don't count, and neither do entries other than requests,
+//! which are rare and have no client waiting. See
 //! docs/internals/protocol/invariants.md#bounded-queues.
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::violation::{Result, Violation};
 
-/// Checks a leader's window. `first` is the index of its first proposed request, or 0 if there is
-/// none, and `last` the end of its log.
+/// Checks that a leader has at most `limit` unapplied requests.
 ///
-/// # Errors
-/// Fails if it holds more than `limit` requests.
+/// `first_request` is the index of the first request that it proposed, or 0, and `last` the end of
+/// its log.
 pub fn check(
     leader: NodeId,
     term: Term,
-    first: LogIndex,
+    first_request: LogIndex,
     applied: LogIndex,
     last: LogIndex,
     is_request: impl Fn(LogIndex) -> bool,
     limit: usize,
 ) -> Result {
-    if first == 0 {
+    if first_request == 0 {
         return Ok(());
     }
 
-    let start = applied.max(first - 1);
+    let start = applied.max(first_request - 1);
+    // Fast path: the window is short enough even if all of its entries are requests.
     if last.saturating_sub(start) <= limit as u64 {
         return Ok(());
     }

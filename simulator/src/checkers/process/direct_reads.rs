@@ -1,7 +1,7 @@
 //! Checks the rules for direct reads (see docs/internals/protocol/normal-case.md#direct-reads).
 //!
-//! Breaking one causes a stale reply only if the leader is deposed at just the wrong moment, so the
-//! client history would rarely reveal it.
+//! The client history would rarely reveal a violation, because a reply is stale only if the leader
+//! is deposed at just the wrong moment.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,11 +26,8 @@ pub struct DirectReads {
     sent: Recent<u64, SentQuery, KEPT_MAX>,
     /// Followers' queries, by term, node, process and number.
     received: Recent<(Term, NodeId, u32, u64), ReceivedQuery, KEPT_MAX>,
-    /// Read indexes received from leaders.
     grants: VecDeque<Grant>,
-    /// The latest term that this process led.
     led: Leadership,
-    /// The last entry handed to the applier.
     dispatched: LogIndex,
 }
 
@@ -69,23 +66,25 @@ struct Leadership {
 }
 
 impl Leadership {
-    fn has_quorum(&self, node: &Node, asker: MemberId, round: u64) -> bool {
+    /// Returns whether a quorum has confirmed `round`, counting the leader and the `requester`.
+    fn has_quorum(&self, node: &Node, requester: MemberId, round: u64) -> bool {
         let has_confirmed =
-            |id| id == node.me() || id == asker || self.confirmations.get(&id) >= Some(&round);
+            |id| id == node.me() || id == requester || self.confirmations.get(&id) >= Some(&round);
         node.membership().is_quorum(has_confirmed)
     }
 
     /// Returns whether the leader may execute its own `read` after entry `dispatched`.
     fn allows(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
-        let earlier = self
+        let proposals_before_read = self
             .proposals
-            .partition_point(|(at, _)| *at < read.received);
-        let needed = match read.leader_time {
-            Some(_) => self.proposals.get(earlier.saturating_sub(1)),
-            None => self.proposals.get(earlier),
+            .partition_point(|(proposed_at, _)| *proposed_at < read.received);
+        // A read without the leader's time must also wait for the next entry proposed after it.
+        let required_entry = match read.leader_time {
+            Some(_) => self.proposals.get(proposals_before_read.saturating_sub(1)),
+            None => self.proposals.get(proposals_before_read),
         };
         self.confirmed_at >= Some(read.received)
-            && needed.is_some_and(|(_, index)| *index <= dispatched)
+            && required_entry.is_some_and(|(_, index)| *index <= dispatched)
     }
 }
 
@@ -103,11 +102,8 @@ impl DirectReads {
         }
     }
 
-    /// Checks a message that the node sends.
-    ///
-    /// # Errors
-    /// Fails if it grants a read index that is too low or unconfirmed, or confirms a term with a
-    /// stale store.
+    /// Records the queries and confirmation rounds that the node sends, and checks the read indexes
+    /// that it grants.
     pub fn sends(
         &mut self,
         now: Instant,
@@ -146,6 +142,8 @@ impl DirectReads {
         }
     }
 
+    /// Checks that a granted read index is recent enough, and that a quorum confirmed the term
+    /// after the query arrived.
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
         let key = (self.led.term, reply.node, reply.process, reply.query);
         let query = self.received.get(&key);
@@ -166,8 +164,9 @@ impl DirectReads {
         require(is_confirmed, node, rule, describe)
     }
 
-    /// Records a message that the node has received.
-    pub fn received(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
+    /// Records the confirmations and queries that a leader receives, and the read indexes that a
+    /// follower receives.
+    pub fn on_receive(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         match message {
             Message::ReadAck(ack) if envelope.term == self.led.term => {
                 if let Some(round) = ack.round {
@@ -217,7 +216,8 @@ impl DirectReads {
         push_bounded(&mut self.led.proposals, (now, index));
     }
 
-    /// Closes the rounds that have reached a quorum, which a membership change can also cause.
+    /// Closes the rounds that have reached a quorum, whether through a confirmation or a membership
+    /// change.
     pub fn count_confirmations(&mut self, now: Instant, node: &Node) {
         while let Some(&(started, round)) = self.led.open_rounds.front()
             && self.led.has_quorum(node, node.me(), round)
@@ -231,10 +231,7 @@ impl DirectReads {
         }
     }
 
-    /// Checks work dispatched to the applier.
-    ///
-    /// # Errors
-    /// Fails if a direct read runs without a read index obtained after it arrived.
+    /// Tracks the entries dispatched to the applier, and checks each direct read among the work.
     pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
         match work {
             Work::Apply(committed) => self.dispatched = committed.index,
@@ -246,14 +243,15 @@ impl DirectReads {
         Ok(())
     }
 
+    /// Checks that a read runs at or after a read index that was obtained after the read arrived.
     fn check_read(&self, node: &Node, read: &DirectRead) -> Result {
-        let allows = |Grant { query, index }: &Grant| {
+        let covers_read = |Grant { query, index }: &Grant| {
             query.at >= read.received
                 && *index <= self.dispatched
                 && (query.needs_entry || read.leader_time.is_some())
         };
         let is_allowed =
-            self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
+            self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(covers_read);
 
         let rule = "a direct read needs a read index confirmed after it arrived \
             (docs/internals/protocol/normal-case.md#direct-reads)";

@@ -20,7 +20,6 @@ pub struct LeaderTime {
     leaderless_max: Duration,
     /// Log time as of the last heartbeat, or when this process stepped down.
     heard: Option<Reading>,
-    /// Log time at the election, while this process is leader.
     elected: Option<Reading>,
 }
 
@@ -42,7 +41,7 @@ impl LeaderTime {
         }
     }
 
-    /// Records an accepted message from the current term.
+    /// Records the log time in a heartbeat from the current leader.
     pub fn accepted(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Heartbeat(heartbeat) = message
             && node.consensus().other_leader() == Some(envelope.from)
@@ -55,19 +54,20 @@ impl LeaderTime {
         }
     }
 
-    /// Records an election win. `before` is the index of the last entry from earlier terms.
-    pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
+    /// Computes the log time from which a newly elected leader must continue. `last_inherited` is
+    /// the index of the last entry from earlier terms.
+    pub fn leads(&mut self, now: Instant, node: &Node, last_inherited: LogIndex) {
         let log = node.consensus().log();
-        let heard = self
+        let last_reading = self
             .heard
-            .filter(|heard| Some(heard.term) >= log.term_at(before));
-        let continued = heard.map_or(Instant::ZERO, |heard| {
-            heard.time + now.since(heard.at).min(self.leaderless_max)
+            .filter(|reading| Some(reading.term) >= log.term_at(last_inherited));
+        let extrapolated = last_reading.map_or(Instant::ZERO, |reading| {
+            reading.time + now.since(reading.at).min(self.leaderless_max)
         });
 
         self.elected = Some(Reading {
             term: node.consensus().term(),
-            time: continued.max(log.time_at(before)),
+            time: extrapolated.max(log.time_at(last_inherited)),
             at: now,
         });
     }
@@ -84,9 +84,6 @@ impl LeaderTime {
     }
 
     /// Checks the log time in a proposed entry.
-    ///
-    /// # Errors
-    /// Fails unless it's the log time at the election plus the time elapsed since.
     pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
         let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
         if has_no_time {
@@ -97,9 +94,6 @@ impl LeaderTime {
     }
 
     /// Checks the log time in an outgoing heartbeat, ignoring other messages.
-    ///
-    /// # Errors
-    /// Fails unless it's the log time at the election plus the time elapsed since.
     pub fn sends(
         &self,
         now: Instant,
@@ -115,6 +109,7 @@ impl LeaderTime {
         }
     }
 
+    /// Checks that `time` is the log time at the election plus the time elapsed since.
     fn check_time(&self, now: Instant, node: &Node, time: Instant) -> Result {
         let expected = self
             .elected

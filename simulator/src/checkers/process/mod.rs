@@ -1,11 +1,10 @@
 //! Checkers that follow a single node process.
 //!
-//! They see every message that the node accepts and every output, timed by its own clock, so they
-//! catch a broken rule in the step that breaks it. It would take further faults for the harm to
-//! show in the client history.
+//! They see every input and output of the node, timed by its own clock, so they catch a bug in the
+//! step where it happens, even if it never harms a client.
 //!
-//! An output may be delayed while the node handles the rest of an input batch. Checks therefore
-//! compare a message only with facts that later inputs can't undo, or only within the current term.
+//! The node may handle further inputs before it emits an output. A message is therefore compared
+//! only with facts that later inputs can't undo, or only if the term hasn't changed.
 
 pub mod direct_reads;
 pub mod leader_time;
@@ -47,7 +46,6 @@ pub struct ProcessCheckers {
 #[derive(Clone, Copy, Debug)]
 struct Leadership {
     term: Term,
-    /// Index of the last proposal checked.
     checked: LogIndex,
 }
 
@@ -66,8 +64,8 @@ impl ProcessCheckers {
         }
     }
 
-    /// Returns whether [`Self::receive`] needs messages of this [kind](crate::Flight::what). Others
-    /// need not be parsed.
+    /// Returns whether messages of this [kind](crate::Flight::what) need to be parsed for
+    /// [`Self::receive`].
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
@@ -86,9 +84,6 @@ impl ProcessCheckers {
     }
 
     /// Hands a message to the node through `deliver`, and checks its effect.
-    ///
-    /// # Errors
-    /// Fails if the node accepts a process that it must refuse, or if [`Self::observe`] fails.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -100,7 +95,7 @@ impl ProcessCheckers {
         self.restart.receives(now, node, envelope, message);
 
         let ignored_before = ignored(node);
-        let commit = node.consensus().commit();
+        let commit_before = node.consensus().commit();
         deliver(node);
         self.observe(now, node)?;
 
@@ -113,9 +108,9 @@ impl ProcessCheckers {
         let may_commit = is_valid_in_any_term || envelope.term == node.consensus().term();
         let rule = "a message from another term must not commit entries \
         (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
-        let holds = may_commit || node.consensus().commit() == commit;
+        let holds = may_commit || node.consensus().commit() == commit_before;
         require(holds, node, rule, || format!("committed after {message:?}"))?;
-        self.reads.received(node, envelope, message);
+        self.reads.on_receive(node, envelope, message);
 
         let is_from_peer = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
         let is_ignored =
@@ -142,10 +137,8 @@ impl ProcessCheckers {
         self.proposals.set_commanded(true);
     }
 
-    /// Checks the node's steps since the last call, which must all have happened at `now`.
-    ///
-    /// # Errors
-    /// Fails if an election, commit or proposal broke a rule.
+    /// Checks the elections, commits and proposals since the last call, which must all have
+    /// happened at `now`.
     pub fn observe(&mut self, now: Instant, node: &Node) -> Result {
         if !self.is_replicated {
             return Ok(());
@@ -153,15 +146,11 @@ impl ProcessCheckers {
         self.restart.observe(node)?;
 
         let raft = node.consensus();
-        let term = if raft.is_leader() {
-            Some(raft.term())
-        } else {
-            None
-        };
-        if term != self.leads.map(|leads| leads.term) {
+        let led_term = raft.is_leader().then(|| raft.term());
+        if led_term != self.leads.map(|leadership| leadership.term) {
             self.time.steps_down(now);
             self.leads = None;
-            if let Some(term) = term {
+            if let Some(term) = led_term {
                 self.become_leader(now, node, term)?;
             }
         }
@@ -171,6 +160,7 @@ impl ProcessCheckers {
         Ok(())
     }
 
+    /// Tells the checkers that the node has won the election for `term`.
     fn become_leader(&mut self, now: Instant, node: &Node, term: Term) -> Result {
         let log = node.consensus().log();
         let last_inherited = (0..log.last())
@@ -187,15 +177,16 @@ impl ProcessCheckers {
         self.restart.leads(node)
     }
 
+    /// Checks the entries that the node has proposed since the last call, if it's the leader.
     fn check_proposals(&mut self, now: Instant, node: &Node) -> Result {
-        let Some(leads) = &mut self.leads else {
+        let Some(leadership) = &mut self.leads else {
             return Ok(());
         };
 
         let log = node.consensus().log();
-        let checked = std::mem::replace(&mut leads.checked, log.last());
-        for index in checked + 1..=log.last() {
-            self.reads.proposed(now, index, leads.term);
+        let last_checked = std::mem::replace(&mut leadership.checked, log.last());
+        for index in last_checked + 1..=log.last() {
+            self.reads.proposed(now, index, leadership.term);
             let Some(record) = log.get(index) else {
                 continue;
             };
@@ -208,9 +199,6 @@ impl ProcessCheckers {
     }
 
     /// Checks a node's output, given its `applied` index and what's `stored` on its disk.
-    ///
-    /// # Errors
-    /// Fails if the output or the step that produced it broke a rule.
     pub fn output(
         &mut self,
         now: Instant,

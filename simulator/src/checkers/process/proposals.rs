@@ -17,14 +17,10 @@ use crate::checkers::violation::Result;
 #[derive(Debug)]
 pub struct Proposals {
     election_timeout: Duration,
-    /// How recently a follower must have acknowledged to be chosen as replier.
     replier_timeout: Duration,
-    /// Fingerprint of the service in this build.
     fingerprint: u64,
     elected: Instant,
-    /// Each follower's latest report in the current term.
     followers: BTreeMap<MemberId, Follower>,
-    /// Whether the current step executes an operator command.
     is_commanded: bool,
 }
 
@@ -60,7 +56,7 @@ impl Proposals {
         self.is_commanded = is_commanded;
     }
 
-    /// Records an accepted message from the current term.
+    /// Records a follower's acknowledgement from the current term.
     pub fn accepted(&mut self, now: Instant, envelope: &Envelope, message: &Message) {
         if !matches!(message, Message::AppendAck(_) | Message::Installed(_)) {
             return;
@@ -76,15 +72,13 @@ impl Proposals {
         }
     }
 
-    /// Checks the entry that the leader proposed at `index`.
-    ///
-    /// # Errors
-    /// Fails if the acknowledgements that this kind of entry requires are missing.
+    /// Checks that the leader had the acknowledgements that it needed to propose `entry` at
+    /// `index`.
     pub fn proposes(&self, now: Instant, node: &Node, index: LogIndex, entry: &Entry) -> Result {
         let me = node.me();
         let log = node.consensus().log();
         let members = log.membership_at(index);
-        let is_heard = |id| id == me || self.fresh(now, id).is_some();
+        let is_reachable = |id| id == me || self.fresh(now, id).is_some();
         let describe = || {
             let followers = &self.followers;
             format!("proposed entry {index} at {now:?}; followers: {followers:?}")
@@ -95,18 +89,24 @@ impl Proposals {
             EntryKind::Membership => {
                 let rule = "a quorum of a new membership's voters must be reachable \
         (docs/internals/protocol/membership.md#membership)";
-                require(members.is_quorum(is_heard), node, rule, describe)
+                require(members.is_quorum(is_reachable), node, rule, describe)
             }
             EntryKind::Settings => {
                 self.check_upgrade(now, node, index)?;
                 self.check_skips(node, index)
             }
             _ => {
-                // A new leader's votes count for as long as acknowledgements do.
-                let is_new = now.since(self.elected) <= self.election_timeout;
+                // A new leader has no acknowledgements yet, so its votes count for one election
+                // timeout.
+                let is_new_leader = now.since(self.elected) <= self.election_timeout;
                 let rule = "a leader without a quorum must not order requests \
-        (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
-                require(is_new || members.is_quorum(is_heard), node, rule, describe)?;
+                        (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
+                require(
+                    is_new_leader || members.is_quorum(is_reachable),
+                    node,
+                    rule,
+                    describe,
+                )?;
 
                 let is_responsive = |id| {
                     self.followers
@@ -129,6 +129,8 @@ impl Proposals {
             .filter(|follower| now.since(follower.heard) <= self.election_timeout)
     }
 
+    /// Checks that the settings entry at `index` changes the version or format only upwards, and
+    /// only if enough members run the new build.
     fn check_upgrade(&self, now: Instant, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);
@@ -143,7 +145,7 @@ impl Proposals {
             return Ok(());
         }
 
-        let agrees = |id| {
+        let has_new_build = |id| {
             id == node.me()
                 || self
                     .fresh(now, id)
@@ -151,11 +153,11 @@ impl Proposals {
         };
         // Only an operator can lift a hold or override silent members.
         let is_permitted = if self.is_commanded {
-            members.is_quorum(agrees)
+            members.is_quorum(has_new_build)
         } else {
             !before.is_upgrade_held
                 && members.awaited.is_empty()
-                && members.members.keys().copied().all(agrees)
+                && members.members.keys().copied().all(has_new_build)
         };
         let is_upgrade = new_version >= old_version && new_format >= old_format;
 
@@ -170,6 +172,7 @@ impl Proposals {
         })
     }
 
+    /// Checks that the settings entry at `index` skips only an entry that no member has executed.
     fn check_skips(&self, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
         let before = log.settings_at(index - 1);
@@ -179,12 +182,12 @@ impl Proposals {
         let Some(&skipped) = after
             .skipped
             .keys()
-            .find(|at| !before.skip(**at).covers(after.skip(**at)))
+            .find(|entry| !before.skip(**entry).covers(after.skip(**entry)))
         else {
             return Ok(());
         };
 
-        let applied = |id| {
+        let applied_by = |id| {
             if id == node.me() {
                 Some(node.applied())
             } else {
@@ -194,7 +197,7 @@ impl Proposals {
         let is_unexecuted = members
             .members
             .keys()
-            .all(|id| applied(*id).is_some_and(|applied| applied < skipped));
+            .all(|id| applied_by(*id).is_some_and(|applied| applied < skipped));
 
         let rule = "an entry may be skipped only if all members report not having executed it \
                     (docs/internals/protocol/divergence.md#panics)";

@@ -28,13 +28,11 @@ hashes (docs/internals/protocol/divergence.md#replicas-that-differ)";
 #[derive(Debug)]
 pub struct Restart {
     election_timeout: Duration,
-    /// The PeerHelloAck that this process expects.
     peer_hello_ack: PeerHelloAck,
     accepted_by: BTreeSet<MemberId>,
     /// When the first write batch became durable, allowing the process to introduce itself.
     introduced: Option<Instant>,
     may_vote: bool,
-    /// Number of entries committed without a notice from the leader.
     committed_early: u64,
     /// Index and term of the last entry on disk at startup, until a leader overwrites it.
     loaded: Option<(LogIndex, Term)>,
@@ -73,7 +71,7 @@ impl Restart {
         self.introduced.get_or_insert(now);
     }
 
-    /// Records a message before the node handles it.
+    /// Records a message before the node handles it, to decide when the process may start voting.
     pub fn receives(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
         match message {
             Message::PeerHelloAck(peer_hello_ack) if *peer_hello_ack == self.peer_hello_ack => {
@@ -96,14 +94,12 @@ impl Restart {
         self.unverified_until.take_if(|until| applied >= *until);
     }
 
-    /// Checks the state of the node after a step.
-    ///
-    /// # Errors
-    /// Fails if a follower commits on its own before receiving its leader's PeerHelloAck.
+    /// Checks that a follower doesn't commit entries on its own before its leader's PeerHelloAck.
     pub fn observe(&mut self, node: &Node) -> Result {
         let log = node.consensus().log();
         let counters = node.counters();
         if node.damaged_at().is_none() {
+            // Forget the loaded entry once a leader has overwritten it.
             self.loaded
                 .take_if(|(last, term)| log.term_at(*last) != Some(*term));
             // An operator may discard damaged entries or accept a diverged state.
@@ -122,10 +118,7 @@ impl Restart {
         )
     }
 
-    /// Checks a node that was elected leader.
-    ///
-    /// # Errors
-    /// Fails if it counted votes too soon after restarting.
+    /// Checks that a new leader didn't count votes too soon after restarting.
     pub fn leads(&self, node: &Node) -> Result {
         let is_alone = node.membership().is_quorum(|id| id == node.me());
         require(self.may_vote || is_alone, node, FIRST_VOTE, || {
@@ -133,10 +126,8 @@ impl Restart {
         })
     }
 
-    /// Checks a message that the restarted node sends.
-    ///
-    /// # Errors
-    /// Fails if it grants a vote, acknowledges to the aggregator, or reports its state too soon.
+    /// Checks that the node doesn't grant a vote, acknowledge to the aggregator, or report its
+    /// state too soon.
     pub fn sends(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let describe = || format!("describe {message:?}");
         let is_verified = self.unverified_until.is_none();
@@ -161,10 +152,8 @@ impl Restart {
         }
     }
 
-    /// Checks work dispatched to the applier.
-    ///
-    /// # Errors
-    /// Fails if the work answers a request from before the restart, or uses unverified state.
+    /// Checks that work for the applier neither answers a request from before the restart nor uses
+    /// state that replay hasn't verified yet.
     pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
         let uses_state = match work {
             Work::Apply(committed) if self.precedes_admission => {
@@ -205,10 +194,8 @@ impl Restart {
         })
     }
 
-    /// Checks an idle node.
-    ///
-    /// # Errors
-    /// Fails if it reports being ready before replay has reproduced the stored hashes.
+    /// Checks that an idle node doesn't report being ready before replay has reproduced the stored
+    /// hashes.
     pub fn settled(&self, node: &Node) -> Result {
         let holds = self.unverified_until.is_none() || node.ready_until().is_none();
         require(holds, node, SILENCE, || "reported being ready".to_owned())

@@ -1,6 +1,6 @@
-//! A message claims only what its sender really has, and is entitled to send.
+//! Checks that each message is true, and that its sender is entitled to send it.
 //!
-//! The receiver can verify neither. See docs/internals/protocol/messages.md.
+//! A receiver has to take both on trust. See docs/internals/protocol/messages.md.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -33,9 +33,7 @@ pub struct Statements {
     candidates: Recent<(Term, NodeId), (), CANDIDATES_MAX>,
     /// Numbers of the pending write batches that contain a promise.
     promising: VecDeque<u64>,
-    /// Number of the last durable batch.
     durable: u64,
-    /// Number of the last durable batch that contains a promise.
     durable_promise: u64,
     /// `durable_promise` when the node was last idle. All queued messages are newer.
     idle_promise: u64,
@@ -61,7 +59,8 @@ impl Statements {
         self.led.insert(term);
     }
 
-    /// Records a message before the node handles it.
+    /// Records the candidate of an incoming vote request if its log is at least as up to date as
+    /// the node's.
     pub fn receives(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Vote(vote) = message
             && !vote.pre
@@ -72,10 +71,8 @@ impl Statements {
         }
     }
 
-    /// Checks a write batch that the node submits.
-    ///
-    /// # Errors
-    /// Fails if the WAL and the node's log disagree on the entry preceding the batch.
+    /// Applies a submitted write batch to the model of the WAL, and checks that the WAL and the
+    /// node's log agree on the entry preceding the batch.
     pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
         if let Some(compacted) = batch.compacted {
             self.wal.compact(compacted);
@@ -85,17 +82,19 @@ impl Statements {
         } else if !batch.is_repair && !batch.records.is_empty() {
             let before = batch.first.saturating_sub(1);
             let found = self.wal.term_at(before);
-            let own = node.consensus().log().term_at(before);
+            let expected = node.consensus().log().term_at(before);
             let rule = "write batches must reflect every change to the log \
                         (docs/internals/protocol/restart.md)";
-            require(own.is_none() || found == own, node, rule, || {
+            require(expected.is_none() || found == expected, node, rule, || {
                 format!("has term {found:?} at index {before} of its WAL")
             })?;
             self.wal
                 .put(batch.first, batch.records.iter().map(|record| record.term));
         }
 
-        if !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty()) {
+        let has_promise =
+            !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty());
+        if has_promise {
             self.promising.push_back(batch.number);
         }
         Ok(())
@@ -117,10 +116,8 @@ impl Statements {
         self.durable_promise
     }
 
-    /// Checks an idle node.
-    ///
-    /// # Errors
-    /// Fails if it reports being ready although it can't serve.
+    /// Records the state of an idle node, and checks that it reports being ready only if it can
+    /// serve.
     pub fn settled(&mut self, node: &Node) -> Result {
         self.idle_promise = self.durable_promise;
         self.was_passive = is_passive(node);
@@ -128,28 +125,28 @@ impl Statements {
             self.has_followed = node.consensus().term();
         }
 
-        let has_role = |members: &Membership| {
+        let has_serving_role = |members: &Membership| {
             members
                 .get(node.me())
                 .is_some_and(|me| matches!(me.role, Voter | Learner { promote: false }))
         };
-        let serves = !self.was_passive
+        let can_serve = !self.was_passive
             && node.diverged_at().is_none()
             && node.consensus().leader().is_some()
-            && has_role(node.membership())
-            && has_role(node.committed_membership());
+            && has_serving_role(node.membership())
+            && has_serving_role(node.committed_membership());
 
         let rule = "only a healthy member with a leader may be ready \
                     (docs/internals/protocol/membership.md#membership)";
-        require(serves || node.ready_until().is_none(), node, rule, || {
-            "reported being ready".to_owned()
-        })
+        require(
+            can_serve || node.ready_until().is_none(),
+            node,
+            rule,
+            || "reported being ready".to_owned(),
+        )
     }
 
-    /// Checks a message that the node sends.
-    ///
-    /// # Errors
-    /// Fails if the message is false or the node isn't entitled to send it.
+    /// Checks that an outgoing message is true, and that the node is entitled to send it.
     pub fn sends(
         &self,
         node: &Node,
@@ -179,6 +176,7 @@ impl Statements {
         )
     }
 
+    /// Checks that the node's role and state permit it to send `message` in `term`.
     fn check_entitled(
         &self,
         node: &Node,
@@ -206,6 +204,7 @@ impl Statements {
             rule,
             describe,
         )?;
+
         let is_promise = match message {
             Message::Vote(vote) => !vote.pre,
             Message::VoteReply(reply) => !reply.reject,
@@ -242,12 +241,14 @@ impl Statements {
         Ok(())
     }
 
+    /// Returns whether the indexes and terms in `message` agree with the sender's state. Claims
+    /// that a later term could undo are checked only while `term` is current.
     fn is_truthful(&self, node: &Node, term: Term, message: &Message) -> bool {
         let raft = node.consensus();
         let log = raft.log();
         let is_current = term == raft.term();
         let is_committed = |index, term| {
-            index <= raft.commit() && log.term_at(index).is_none_or(|own| own == term)
+            index <= raft.commit() && log.term_at(index).is_none_or(|logged| logged == term)
         };
         match message {
             Message::Append(append) => !is_current || is_from_log(node, append),
@@ -278,11 +279,8 @@ impl Statements {
         }
     }
 
-    /// Checks a message against the durable contents of the sender's disk.
-    ///
-    /// # Errors
-    /// Fails if a PeerHelloAck accepts a process that a restart would forget, or if the node
-    /// reports an entry that it has as absent.
+    /// Checks two messages against the sender's disk: a PeerHelloAck may accept only a stored
+    /// process, and a RepairReply must not report a stored entry as absent.
     pub fn check_against_disk(
         &self,
         node: &Node,
@@ -308,14 +306,14 @@ impl Statements {
             (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
                 let index = reply.fetch.index;
                 let term = Some(reply.fetch.term);
-                // During a repair, the node may have dropped the entry as outdated without that
-                // having reached the disk.
-                let kept = if node.damaged_at().is_some() {
+                // During a repair, the node may have dropped an outdated entry that is still on
+                // disk.
+                let term_in_log = if node.damaged_at().is_some() {
                     self.wal.term_at(index)
                 } else {
                     node.consensus().log().term_at(index)
                 };
-                let has_entry = kept == term && stored.log.term_at(index) == term;
+                let has_entry = term_in_log == term && stored.log.term_at(index) == term;
                 require(!has_entry, node, TRUTHFUL, || {
                     format!("reported entry {index} as absent")
                 })

@@ -1,7 +1,8 @@
-//! Each node is a witness to the last write batch that the other members reported.
+//! Checks that nodes act as witnesses, which detect peers that have lost data.
 //!
-//! It must persist those reports, refuse any process whose data is missing a reported batch, and
-//! report its own last batch. See docs/internals/protocol/restart.md.
+//! Each node reports the number of its last write batch. Its peers must persist that number, and
+//! refuse any later process of that node that is missing the batch. See
+//! docs/internals/protocol/restart.md.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,12 +29,10 @@ pub struct Witness {
     heard: Vec<PeerStorage>,
     /// The latest batch of each member that this node has written to its own disk.
     written: Vec<PeerStorage>,
-    /// Our latest batch number announced to the whole group.
     announced: u64,
     /// The node exchanges batch numbers at least once per round.
     round_len: Duration,
     round_end: Instant,
-    /// The recent rounds, oldest first.
     rounds: [Round; ROUNDS],
 }
 
@@ -59,10 +58,8 @@ impl Witness {
         }
     }
 
-    /// Checks a message that the node has accepted.
-    ///
-    /// # Errors
-    /// Fails if the sender's boot id has changed, or it's missing a batch that it reported earlier.
+    /// Checks that the sender of an accepted message has kept its boot id and every batch that it
+    /// reported earlier, and records its new report.
     pub fn accepted(&mut self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let Envelope {
             from: member,
@@ -77,16 +74,18 @@ impl Witness {
             .iter()
             .copied()
             .find(|known| known.member == member && known.stored > 0);
+        // A new process can only prove that it has the batch through the start history in a
+        // MembersQuery.
         let has_data = known.is_none_or(|known| match message {
             _ if known.process == process => true,
             Message::MembersQuery(query) => has_batch(&query.starts, known),
             _ => false,
         });
-        let is_same = *self.boot_ids.entry(member).or_insert(boot_id) == boot_id;
+        let has_same_boot_id = *self.boot_ids.entry(member).or_insert(boot_id) == boot_id;
 
         let rule = "a witness must not accept a process that has forgotten a promise \
                     (docs/internals/protocol/restart.md)";
-        require(is_same && has_data, node, rule, || {
+        require(has_same_boot_id && has_data, node, rule, || {
             format!("accepted {envelope:?} despite knowing {known:?}")
         })?;
 
@@ -106,19 +105,18 @@ impl Witness {
         PeerStorage::update(&mut self.written, &batch.peers);
     }
 
-    /// Records a message that the node sends.
+    /// Records the batch number in a message to the whole group.
     pub fn sends(&mut self, to: Destination, envelope: &Envelope) {
         if to == Destination::Group {
             self.announced = self.announced.max(envelope.stored);
         }
     }
 
-    /// Checks an idle node with no overdue timer. `promised` is its last durable batch with a vote
-    /// or entries.
+    /// Checks that a node persists its peers' batch numbers, and announces its own, within `ROUNDS`
+    /// rounds.
     ///
-    /// # Errors
-    /// Fails if the node takes more than `ROUNDS` rounds to persist a member's batch number or
-    /// announce its own.
+    /// The node must be idle with no overdue timer. `promised` is its last durable batch with a
+    /// vote or entries.
     pub fn settled(&mut self, now: Instant, node: &Node, promised: u64) -> Result {
         if now < self.round_end {
             return Ok(());
@@ -150,6 +148,7 @@ impl Witness {
         })
     }
 
+    /// Returns whether the node has written this report, or one that supersedes it, to its disk.
     fn is_written(&self, report: &PeerStorage) -> bool {
         if report.stored == 0 {
             return true;
