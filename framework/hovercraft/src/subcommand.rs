@@ -256,7 +256,7 @@ mod tests {
                     .find(|line| line.split_whitespace().next() == Some(name))
             };
             assert!(
-                row("up").is_some_and(|row| row.contains("Start a cluster on this machine")),
+                row("up").is_some_and(|row| row.contains("Run a cluster on this machine")),
                 "{help}"
             );
             assert!(row("demo").is_some() && row("cluster").is_some(), "{help}");

@@ -138,10 +138,11 @@ mod tests {
         let mut totals = readings(b"used_cpu_sys:1.500000\r\n");
         totals.add("keyspace_hits", 7);
         totals.add("calls:get", 9);
-        let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n# \
-                    Stats\r\nkeyspace_hits:1\r\ntotal_reads_processed:3\r\\
-                    ntotal_commands_processed:2\r\n# CPU\r\nused_cpu_sys:0.1\r\n# \
-                    Commandstats\r\ncmdstat_hc.enter:calls=1\r\n";
+        let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n\
+                    # Stats\r\nkeyspace_hits:1\r\ntotal_reads_processed:3\r\n\
+                    total_commands_processed:2\r\n\
+                    # CPU\r\nused_cpu_sys:0.1\r\n\
+                    # Commandstats\r\ncmdstat_hc.enter:calls=1\r\n";
         let expected = "# Memory used_memory:5 maxmemory:8  # Stats keyspace_hits:7 \
                         total_commands_processed:9 # CPU used_cpu_sys:1.500000 # Commandstats \
                         cmdstat_get:calls=9,";

@@ -56,7 +56,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     assert!(
         refused
             .to_string()
-            .contains("version 2 of the service, but this program has only version 1"),
+            .contains("version 2 of the service, but this build has only version 1"),
         "{refused}"
     );
 

@@ -188,7 +188,7 @@ fn a_program_fits_the_versions_that_it_extends_or_contains() {
         ),
         (
             fits(versions::<V1>(), Descriptor::bytewise("queue", 1)),
-            "has the service `queue`",
+            "runs the service `queue`",
         ),
         (
             fits(versions::<V2>(), Descriptor::bytewise("counter", 1)),

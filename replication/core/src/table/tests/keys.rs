@@ -238,7 +238,7 @@ fn a_panic_of_a_key_is_a_refusal() {
     assert!(
         refusal::<Ratio>()
             .unwrap()
-            .contains("a made-up key panics (attempt to divide by zero)")
+            .contains("a generated key panics (attempt to divide by zero)")
     );
 }
 

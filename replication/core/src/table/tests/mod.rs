@@ -789,7 +789,7 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
             .contains("the keys of the table `Table<LongerRow, LongerRow>` cannot get new fields")
     );
     let merged = difference::<(Table<u8, Row>, Table<u8, LongerRow>), [Table<u8, LongerRow>; 2]>();
-    assert!(merged.unwrap().contains("keep a type of row for each"));
+    assert!(merged.unwrap().contains("keep a separate row type for each"));
 
     #[derive(Serialize, Deserialize)]
     struct S<T>(T);

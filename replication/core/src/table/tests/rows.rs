@@ -352,7 +352,7 @@ fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
         refusal(build::<lacking::Entry>(&first))
             .contains("`Table<u8, Entry>` cannot be read: missing field `by`")
     );
-    assert!(refusal(build::<varying::Entry>(&first)).contains("is another one at each read"));
+    assert!(refusal(build::<varying::Entry>(&first)).contains("changes each time it is read"));
 
     let mut running = restarted::<priced::Entry>(&old, &first);
     running.upgrade(&second, &QueryContext::at(1)).unwrap();
