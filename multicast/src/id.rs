@@ -102,14 +102,20 @@ impl ClusterId {
     /// Generates a complete id from `random`, keeping the origin if there is one.
     #[must_use]
     pub const fn complete_with(self, random: u64) -> Self {
-        let origin = if self.0 >> 32 == 0 {
+        let with_origin = if self.origin() == 0 {
             Self::from_origin((random >> 32) as u32)
         } else {
             self
         };
+
+        // A lower half of 0 would mark the id as incomplete.
         let lower = random as u32;
         let lower = if lower == 0 { 1 } else { lower };
-        Self((origin.0 >> 32 << 32) | lower as u64)
+        Self((with_origin.origin() as u64) << 32 | lower as u64)
+    }
+
+    const fn origin(self) -> u32 {
+        (self.0 >> 32) as u32
     }
 
     /// Whether the first leader has set the lower half. Only a complete id identifies a single
@@ -125,7 +131,7 @@ impl ClusterId {
             return true;
         }
 
-        let same_origin = self.0 >> 32 == other.0 >> 32;
+        let same_origin = self.origin() == other.origin();
         same_origin && !(self.is_complete() && other.is_complete())
     }
 }

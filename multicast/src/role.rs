@@ -1,5 +1,3 @@
-//! The interface between a role's state machine and its I/O.
-
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -1,5 +1,3 @@
-//! Acknowledgement tracking for one leader, term and membership.
-
 use r2p2::{Address, Instant};
 
 use super::{AggregatorConfig, Counters};
@@ -9,6 +7,7 @@ use crate::message::{
     AggCommit, AppendAck, AppendHead, Arm, Envelope, MEMBERS_MAX, MemberProgress,
 };
 
+/// The acknowledgements collected for one leader, term and membership.
 #[derive(Debug)]
 pub(super) struct Arming {
     pub(super) id: u64,
@@ -16,15 +15,12 @@ pub(super) struct Arming {
     pub(super) term: Term,
     pub(super) leader: MemberId,
     pub(super) request: u64,
-    /// The multicast address or, without multicast, every member.
     pub(super) to: To,
     /// Where to relay Appends if there is no multicast.
     pub(super) others: Option<To>,
     epoch: u64,
-    /// The first index in the leader's term.
     first: LogIndex,
     members: Vec<Member>,
-    /// The end of the leader's log, as far as we know.
     last: LogIndex,
     /// Stays 0 until a majority has an entry from this term.
     commit: LogIndex,
@@ -59,7 +55,6 @@ pub(super) struct PendingCommit {
     pub(super) message: AggCommit,
 }
 
-/// Why an acknowledgement wasn't counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refused {
     NotArmed,
@@ -127,7 +122,8 @@ impl Arming {
         self.members.iter().any(|member| member.address == address)
     }
 
-    /// The caller must have checked [`is_leader`](Self::is_leader).
+    /// Records how far the leader's log reaches, and counts the acknowledgements that were waiting
+    /// for this Append. The caller must have checked [`is_leader`](Self::is_leader).
     pub(super) fn handle_append(
         &mut self,
         now: Instant,
@@ -138,10 +134,11 @@ impl Arming {
         self.last = self.last.max(head.last()).max(head.persisted);
 
         // No report is scheduled for this, because the leader already knows its own progress.
-        if let Some(leader) = self
+        let leader = self
             .members
             .iter_mut()
-            .find(|member| member.id == self.leader)
+            .find(|member| member.id == self.leader);
+        if let Some(leader) = leader
             && head.persisted > leader.matched
         {
             leader.matched = head.persisted;
@@ -152,6 +149,7 @@ impl Arming {
         self.update_commit();
     }
 
+    /// Counts a member's acknowledgement towards the commit index, or returns why it doesn't count.
     pub(super) fn handle_ack(
         &mut self,
         now: Instant,
@@ -202,7 +200,8 @@ impl Arming {
             return Err(Refused::Early);
         }
 
-        if member.record_ack(&ack) {
+        let has_advanced = member.record_ack(&ack);
+        if has_advanced {
             self.forward_at.get_or_insert(now + config.forward_after);
         }
         self.update_commit();
@@ -283,16 +282,16 @@ impl Arming {
             self.last
         );
 
-        let voters = || {
+        let voter_matches = || {
             self.members
                 .iter()
                 .filter(|member| member.voter)
                 .map(|member| member.matched)
         };
         let has_majority = |index: &LogIndex| {
-            2 * voters().filter(|matched| matched >= index).count() > voters().count()
+            2 * voter_matches().filter(|matched| matched >= index).count() > voter_matches().count()
         };
-        let commit = voters()
+        let commit = voter_matches()
             .filter(|index| *index >= self.first && has_majority(index))
             .max()
             .unwrap_or(0);
@@ -312,31 +311,36 @@ impl Arming {
         };
 
         for member in &mut self.members {
-            if let Some(early) = member.early.take_if(is_ready)
-                && member.record_ack(&early.ack)
-            {
+            let Some(early) = member.early.take_if(is_ready) else {
+                continue;
+            };
+
+            let has_advanced = member.record_ack(&early.ack);
+            if has_advanced {
                 self.forward_at.get_or_insert(now + config.forward_after);
             }
         }
     }
 
+    /// Advances the commit index to the highest entry of this term that a majority of voters has.
     fn update_commit(&mut self) {
         // Sort on the stack to avoid allocating.
         let mut matched = [0; MEMBERS_MAX];
-        let mut voters = 0;
+        let mut voter_count = 0;
         for member in self.members.iter().filter(|member| member.voter) {
-            matched[voters] = member.matched;
-            voters += 1;
+            matched[voter_count] = member.matched;
+            voter_count += 1;
         }
-        let matched = &mut matched[..voters];
+        let matched = &mut matched[..voter_count];
         matched.sort_unstable_by(|a, b| b.cmp(a));
 
-        let Some(&majority) = matched.get(voters / 2) else {
+        let Some(&majority_index) = matched.get(voter_count / 2) else {
             return;
         };
-        if majority > self.commit && !guard!("aggregator-commit-before-term", majority < self.first)
+        if majority_index > self.commit
+            && !guard!("aggregator-commit-before-term", majority_index < self.first)
         {
-            self.commit = majority;
+            self.commit = majority_index;
             self.commit_advanced = true;
         }
     }

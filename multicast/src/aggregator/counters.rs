@@ -1,5 +1,3 @@
-//! Aggregator metrics.
-
 use super::arming::Refused;
 
 r2p2::counters! {
@@ -80,8 +78,8 @@ r2p2::counters! {
 }
 
 impl Counters {
-    pub(super) fn refuse(&mut self, refused: Refused) {
-        let counter = match refused {
+    pub(super) fn refuse(&mut self, reason: Refused) {
+        let counter = match reason {
             Refused::NotArmed => &mut self.acks_ignored_not_armed,
             Refused::OtherArm => &mut self.acks_ignored_other_arm,
             Refused::OtherTerm => &mut self.acks_ignored_other_term,

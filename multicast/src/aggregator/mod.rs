@@ -21,8 +21,8 @@
 //! - *Soft state only.* Losing it can't affect safety, and no message from an aggregator proves
 //!   that a node is alive.
 //!
-//! - *It counts facts, not messages.* An acknowledgement must match the arming's id, term and
-//!   epoch, and come from the process and address that the leader listed. The epoch comes from the
+//! - *Only acknowledgements for the current arming count.* They must match its id, term and epoch,
+//!   and come from the process and address that the leader listed. The epoch comes from the
 //!   sender's own log, so a member with a newer membership never counts towards an older one. The
 //!   leader counts like any other member, up to the index it has *persisted*.
 //!
@@ -117,7 +117,6 @@ pub struct Aggregator {
     /// When each group's leader was last heard from or, until there is one, when an unknown address
     /// first tried to arm.
     heard: Vec<Option<Instant>>,
-    /// Armings so far, used to derive the next arm id.
     count: u64,
     replies: Vec<Outgoing>,
     relayed: VecDeque<Outgoing>,
@@ -162,10 +161,7 @@ impl Aggregator {
         self.armed[index].as_ref().map(|arming| arming.id)
     }
 
-    /// Checks internal invariants, for tests and simulations.
-    ///
-    /// # Errors
-    /// Describes the first violation, which is a bug.
+    /// Checks internal invariants for tests and simulations, and describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.armed.iter().flatten().try_for_each(Arming::check)
     }
@@ -182,7 +178,7 @@ impl Aggregator {
             self.counters.packets_malformed += 1;
             return;
         };
-        let (envelope, seen) = match AggregatorInput::parse(body) {
+        let (envelope, input) = match AggregatorInput::parse(body) {
             Ok(parsed) => parsed,
             Err(MessageError::Version { .. }) => {
                 self.counters.messages_ignored_other_version += 1;
@@ -201,13 +197,13 @@ impl Aggregator {
         let arming = self.armed[index].as_ref();
         let is_other_cluster =
             arming.is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
-        if is_other_cluster && !matches!(seen, AggregatorInput::Arm(_)) {
+        if is_other_cluster && !matches!(input, AggregatorInput::Arm(_)) {
             guard!("aggregator-other-cluster");
             self.counters.messages_ignored_other_cluster += 1;
             return;
         }
 
-        match seen {
+        match input {
             AggregatorInput::Append(head) => {
                 self.handle_append(now, index, from, &envelope, &head, packet)
             }
@@ -223,6 +219,7 @@ impl Aggregator {
         }
     }
 
+    /// Records an Append from the leader, and relays it to the followers if there is no multicast.
     fn handle_append(
         &mut self,
         now: Instant,
@@ -276,17 +273,18 @@ impl Aggregator {
         envelope: &Envelope,
         ack: AppendAck,
     ) {
-        let counted = match &mut self.armed[index] {
+        let result = match &mut self.armed[index] {
             _ if ack.arm == 0 => Err(Refused::NotArmed),
             None => Err(Refused::OtherArm),
             Some(arming) => arming.handle_ack(now, from, envelope, ack, &self.config),
         };
-        match counted {
+        match result {
             Ok(()) => self.counters.acks_counted += 1,
-            Err(refused) => self.counters.refuse(refused),
+            Err(reason) => self.counters.refuse(reason),
         }
     }
 
+    /// Starts a new arming for the group at `index`, unless the request is unauthorized or stale.
     fn handle_arm(
         &mut self,
         now: Instant,
@@ -297,13 +295,17 @@ impl Aggregator {
     ) {
         let config = &self.config.groups[index];
         let current = self.armed[index].as_ref();
-        let is_silent = |heard: Instant| now.since(heard) >= self.config.silence;
+        let is_silent = |last_heard_at: Instant| now.since(last_heard_at) >= self.config.silence;
 
-        let is_known =
+        let is_known_sender =
             config.nodes.contains(&from) || current.is_some_and(|arming| arming.is_member_at(from));
-        if !is_known && !is_silent(*self.heard[index].get_or_insert(now)) {
-            self.counters.arms_refused_unknown_sender += 1;
-            return;
+        if !is_known_sender {
+            // If no leader has been heard yet, the silence is measured from this first attempt.
+            let silent_since = *self.heard[index].get_or_insert(now);
+            if !is_silent(silent_since) {
+                self.counters.arms_refused_unknown_sender += 1;
+                return;
+            }
         }
 
         let is_sender = |member: &ArmMember| {
@@ -311,28 +313,29 @@ impl Aggregator {
                 && member.address == from
                 && member.boot_id == envelope.boot_id
         };
-        if !arm
+        let is_from_voter = arm
             .members
             .iter()
-            .any(|member| member.voter && is_sender(member))
-        {
+            .any(|member| member.voter && is_sender(member));
+        if !is_from_voter {
             self.counters.arms_refused_not_voter += 1;
             return;
         }
 
+        // While its leader is active, an arming can only be replaced by a newer request.
         if let Some(current) = current
             && !self.heard[index].is_some_and(is_silent)
         {
-            let theirs = (envelope.term, arm.request);
-            let ours = (current.term, current.request);
+            let requested = (envelope.term, arm.request);
+            let active = (current.term, current.request);
             let is_rival = envelope.term == current.term && envelope.from != current.leader;
-            if guard!("aggregator-stale-arm", theirs < ours)
+            if guard!("aggregator-stale-arm", requested < active)
                 || guard!("aggregator-second-leader", is_rival)
             {
                 self.counters.arms_refused_stale += 1;
                 return;
             }
-            if theirs == ours {
+            if requested == active {
                 // Either a duplicate, or our reply was lost.
                 let id = current.id;
                 self.queue_armed(from, envelope, arm.request, id);
@@ -480,11 +483,10 @@ impl Aggregator {
     }
 }
 
-/// The aggregator's sender id, since it isn't a Raft member.
 const NOBODY: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
 
-/// Derives the nonzero id of this process's `count`th arming. Ids don't repeat within a process,
-/// and collisions between processes are negligibly rare.
+/// Derives the nonzero id of this process's `count`th arming with SplitMix64. Ids don't repeat
+/// within a process, and collisions between processes are negligibly rare.
 fn arm_id(boot_id: u64, count: u64) -> u64 {
     let mut id = boot_id.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     id = (id ^ id >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

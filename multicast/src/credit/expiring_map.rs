@@ -5,6 +5,9 @@ use std::time::Duration;
 use ahash::RandomState;
 use r2p2::{Handle, Instant, OrderedSlab};
 
+/// An arbitrary value for the last of the hasher's four seeds.
+const FIXED_HASH_SEED: u64 = 0x6167_6569_6e67;
+
 /// A bounded map whose entries share one TTL, and so expire in insertion order.
 ///
 /// Operations take constant time, and only allocate when the map grows past its previous peak.
@@ -28,17 +31,13 @@ struct Entry<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
-    /// `limit` is clamped to `1..=u32::MAX`.
+    /// Creates a map of at most `limit` entries, which is clamped to `1..=u32::MAX`.
     pub(crate) fn new(ttl: Duration, limit: usize, seed: u64) -> Self {
+        let hasher = RandomState::with_seeds(seed, !seed, seed.rotate_left(32), FIXED_HASH_SEED);
         Self {
             ttl,
             limit: limit.clamp(1, u32::MAX as usize),
-            handles: HashMap::with_hasher(RandomState::with_seeds(
-                seed,
-                !seed,
-                seed.rotate_left(32),
-                0x6167_6569_6e67,
-            )),
+            handles: HashMap::with_hasher(hasher),
             entries: OrderedSlab::default(),
         }
     }
@@ -65,7 +64,8 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         Some(&mut self.entries.get_mut(handle).value)
     }
 
-    /// Returns the previous value, or hands `value` back if the map is full and `key` is new.
+    /// Inserts an entry with a fresh TTL and returns the previous value. If the map is full and
+    /// `key` is new, hands `value` back as the error.
     pub(crate) fn insert(&mut self, now: Instant, key: K, value: V) -> Result<Option<V>, V> {
         let previous = self.remove(&key);
         if self.is_full() {

@@ -82,7 +82,6 @@ impl<O: Copy> Credits<O> {
         self.held.get(rpc)
     }
 
-    /// Oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&RpcId, &Held<O>)> {
         self.held.iter().map(|(rpc, held, _)| (rpc, held))
     }
@@ -142,6 +141,7 @@ impl<O: Copy> Credits<O> {
             }
         };
 
+        // Only the sequenced format has the `Answered` extension.
         match Answered::of(packet) {
             Ok(Some(answered)) => inbox.accept(from, answered, packet.payload(), &mut release),
             Ok(None) => match Feedback::parse(packet.payload()) {

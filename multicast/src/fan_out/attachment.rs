@@ -1,7 +1,8 @@
 //! Keeps sockets attached to their group as interfaces change.
 //!
-//! The kernel ties a membership to an interface index, and a sender to the index and address. When
-//! a container gets a new interface or address, both go stale without any call failing.
+//! The kernel ties a group membership to an interface index, and a sending socket to the
+//! interface's index and address. When a container gets a new interface or address, these sockets
+//! stop working without reporting an error.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -25,10 +26,8 @@ impl Attachment {
     /// Starts tracking `socket`. Pass the `ttl` just given to [`Group::configure_sender`], or
     /// `None` for a socket fresh from [`Group::join`].
     ///
-    /// Returns `None` for unicast and loopback groups, which need no tracking.
-    ///
-    /// # Errors
-    /// If the process is out of file descriptors.
+    /// Returns `None` for unicast and loopback groups, which need no tracking. Fails if the socket
+    /// can't be duplicated.
     pub fn new(group: &Group, socket: &UdpSocket, ttl: Option<u32>) -> io::Result<Option<Self>> {
         let Group::Multicast { interface, .. } = group else {
             return Ok(None);
@@ -52,9 +51,10 @@ impl Attachment {
             return;
         };
         let Ok(current) = interface.resolve() else {
-            // It may come back with the same index, but without its memberships.
-            if let Some(known) = &mut self.interface {
-                known.up = false;
+            // The interface may come back with the same index but without its memberships. Marking
+            // it as down makes that count as a change.
+            if let Some(attached) = &mut self.interface {
+                attached.up = false;
             }
             return;
         };
@@ -79,27 +79,27 @@ impl Attachment {
     /// Records that an interface was removed, so that [`renew`](Self::renew) restores its
     /// memberships even if it reappears unchanged.
     pub fn mark_removed(&mut self, index: u32) {
-        if let Some(known) = &mut self.interface
-            && known.index == index
+        if let Some(attached) = &mut self.interface
+            && attached.index == index
         {
-            known.up = false;
+            attached.up = false;
         }
     }
 
     /// Sets whether a sender's datagrams also reach sockets on this host, including its own. This
     /// is enabled initially and after an interface change.
-    pub fn set_loopback(&self, is_on: bool) {
+    pub fn set_loopback(&self, enabled: bool) {
         if let (Group::Multicast { address, .. }, Some(_)) = (&self.group, self.ttl) {
             // On failure, the previous setting still works.
             _ = match address.ip() {
-                IpAddr::V4(_) => self.socket.set_multicast_loop_v4(is_on),
-                IpAddr::V6(_) => self.socket.set_multicast_loop_v6(is_on),
+                IpAddr::V4(_) => self.socket.set_multicast_loop_v4(enabled),
+                IpAddr::V6(_) => self.socket.set_multicast_loop_v6(enabled),
             };
         }
     }
 
-    /// Leaves the group first, because memberships on vanished interfaces still count towards the
-    /// socket's limit of 20.
+    /// Moves the socket's membership to the `current` interface. The old membership is dropped
+    /// first, because it counts towards the socket's limit of 20 even if its interface is gone.
     fn rejoin(&self, group: IpAddr, current: &LocalInterface) -> io::Result<()> {
         let socket = SockRef::from(&self.socket);
         let old = self.interface.as_ref().unwrap_or(current);

@@ -1,5 +1,3 @@
-//! Network interface lookup.
-
 use std::convert::Infallible;
 use std::ffi::{CStr, CString};
 use std::fmt;
@@ -26,14 +24,12 @@ pub enum Interface {
 }
 
 impl Interface {
-    /// Looks up the interface on this host.
-    ///
-    /// # Errors
-    /// If it does not exist, is down, or has no IP address.
+    /// Looks up the interface on this host. It must be up and have an IP address.
     pub fn resolve(&self) -> Result<LocalInterface, InterfaceError> {
         self.find(interfaces().map_err(InterfaceError::List)?)
     }
 
+    /// Picks the entry of `interfaces` that this configuration refers to, if it's usable.
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
         if let Self::Toward(host) = self {
             if let Ok(route) = Route::to(*host)
@@ -64,6 +60,7 @@ impl Interface {
         if !found.up {
             return Err(InterfaceError::Down { name: found.name });
         }
+        // Move the configured address to the front, where the preferred one belongs.
         if let Self::Address(address) = self {
             found.addresses.retain(|other| other != address);
             found.addresses.insert(0, *address);
@@ -118,19 +115,19 @@ pub struct LocalInterface {
 impl LocalInterface {
     /// Identifies this interface when joining or leaving an IPv4 group.
     pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
-        let first = self.addresses.iter().find_map(|ip| match ip {
+        let first_ipv4 = self.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(*ip),
             IpAddr::V6(_) => None,
         });
         hovercraft_platform::network::multicast_interface(
             self.index,
-            first.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            first_ipv4.unwrap_or(Ipv4Addr::UNSPECIFIED),
         )
     }
 
     /// Returns the first address in the same family as `other`, or the unspecified address.
     pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
-        let any = if other.is_ipv4() {
+        let unspecified = if other.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
@@ -139,7 +136,7 @@ impl LocalInterface {
             .iter()
             .copied()
             .find(|ip| ip.is_ipv4() == other.is_ipv4())
-            .unwrap_or(any)
+            .unwrap_or(unspecified)
     }
 }
 
@@ -180,16 +177,16 @@ pub enum InterfaceError {
 }
 
 /// Lists this host's network interfaces, in the OS's order.
-///
-/// # Errors
-/// If `getifaddrs` fails.
 pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     let mut interfaces: Vec<LocalInterface> = Vec::new();
 
     // The OS returns a separate entry for each address of an interface, in any family.
     for entry in entries()? {
-        if let Some(known) = interfaces.iter_mut().find(|known| known.name == entry.name) {
-            known.addresses.extend(entry.address);
+        if let Some(existing) = interfaces
+            .iter_mut()
+            .find(|existing| existing.name == entry.name)
+        {
+            existing.addresses.extend(entry.address);
             continue;
         }
 
@@ -210,7 +207,7 @@ fn describe(interfaces: &[LocalInterface]) -> String {
         return "none".to_owned();
     }
 
-    let describe = |interface: &LocalInterface| {
+    let describe_one = |interface: &LocalInterface| {
         let mut details: Vec<String> = interface
             .addresses
             .iter()
@@ -225,7 +222,7 @@ fn describe(interfaces: &[LocalInterface]) -> String {
     };
     interfaces
         .iter()
-        .map(describe)
+        .map(describe_one)
         .collect::<Vec<_>>()
         .join(", ")
 }
@@ -236,6 +233,7 @@ struct Entry {
     address: Option<IpAddr>,
 }
 
+/// Copies the entries that `getifaddrs` returns, omitting link-local IPv6 addresses.
 fn entries() -> io::Result<Vec<Entry>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: `list` is valid for writes.

@@ -13,8 +13,8 @@
 //!
 //! // A node receives the group's datagrams on its own socket ...
 //! # fn joined(group: &Group) -> Result<(), Box<dyn std::error::Error>> {
-//! let own = "127.0.0.1:7001".parse()?;
-//! let _receiving = group.join(own)?;
+//! let local_address = "127.0.0.1:7001".parse()?;
+//! let _receiving = group.join(local_address)?;
 //! // ... and a sender sends every datagram to each of the receivers.
 //! let sending = group.sender_socket(TTL_DEFAULT)?;
 //! for receiver in group.receivers() {

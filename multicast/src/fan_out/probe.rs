@@ -10,7 +10,7 @@ use crate::fan_out::group::{Group, JoinError, SenderError, TTL_DEFAULT, join_mul
 /// The default probe timeout. A successful probe takes only microseconds.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// A single datagram might be lost.
+/// The probe is repeated because a single datagram might be lost.
 const ATTEMPTS: u32 = 3;
 
 /// Checks that multicast works on this host, waiting at most `timeout`.
@@ -19,9 +19,6 @@ const ATTEMPTS: u32 = 3;
 /// groups are only validated.
 ///
 /// Success says nothing about *other* hosts, since a switch in between may drop multicast.
-///
-/// # Errors
-/// If multicast doesn't work. The caller can fall back to a unicast group.
 pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     group.validate().map_err(JoinError::from)?;
     let Group::Multicast { address, interface } = group else {
@@ -29,15 +26,15 @@ pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     };
 
     let resolved = interface.resolve().map_err(JoinError::from)?;
-    let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
-    let sending = group.sender_socket(TTL_DEFAULT)?;
+    let receiver = join_multicast(Address::new(address.ip(), 0), &resolved)?;
+    let sender = group.sender_socket(TTL_DEFAULT)?;
     let failed = |source| ProbeError::Failed {
         address: *address,
         interface: resolved.name.clone(),
         source,
     };
 
-    if !echoes(&sending, &receiving, timeout).map_err(failed)? {
+    if !send_and_await_probe(&sender, &receiver, timeout).map_err(failed)? {
         return Err(ProbeError::Lost {
             address: *address,
             interface: resolved.name.clone(),
@@ -49,27 +46,31 @@ pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     Ok(())
 }
 
-/// Returns whether a datagram from `sending` arrives at `receiving`.
-fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::Result<bool> {
-    let from = sending.local_addr()?;
-    let to = receiving.local_addr()?;
+/// Sends a probe datagram up to [`ATTEMPTS`] times, and returns whether one arrived in time.
+fn send_and_await_probe(
+    sender: &UdpSocket,
+    receiver: &UdpSocket,
+    timeout: Duration,
+) -> io::Result<bool> {
+    let from = sender.local_addr()?;
+    let to = receiver.local_addr()?;
     let content = format!("multicast probe {} {from}", std::process::id());
 
     let mut buffer = [0; 128];
     let clock = Clock::new();
     let start = clock.now();
     for attempt in 1..=ATTEMPTS {
-        sending.send_to(content.as_bytes(), to)?;
+        sender.send_to(content.as_bytes(), to)?;
         let deadline = start + timeout * attempt / ATTEMPTS;
 
         loop {
-            let left = deadline.since(clock.now());
-            if left.is_zero() {
+            let remaining = deadline.since(clock.now());
+            if remaining.is_zero() {
                 break;
             }
 
-            receiving.set_read_timeout(Some(left))?;
-            match receiving.recv_from(&mut buffer) {
+            receiver.set_read_timeout(Some(remaining))?;
+            match receiver.recv_from(&mut buffer) {
                 // Other processes may be sending to the group too.
                 Ok((len, source)) if source == from && &buffer[..len] == content.as_bytes() => {
                     return Ok(true);
@@ -177,12 +178,18 @@ mod tests {
                 .send_to(noise, to)
                 .expect("loopback accepts datagrams");
         }
-        assert!(echoes(&sending, &receiving, Duration::from_secs(60)).expect("loopback is usable"));
+        assert!(
+            send_and_await_probe(&sending, &receiving, Duration::from_secs(60))
+                .expect("loopback is usable")
+        );
 
         // This socket receives only from `other`.
         let deaf = bind();
         deaf.connect(other.local_addr().expect("the socket is bound"))
             .expect("the address is valid");
-        assert!(!echoes(&sending, &deaf, Duration::from_millis(3)).expect("loopback is usable"));
+        assert!(
+            !send_and_await_probe(&sending, &deaf, Duration::from_millis(3))
+                .expect("loopback is usable")
+        );
     }
 }

@@ -6,6 +6,9 @@ use r2p2::Address;
 use r2p2::wire::BASE_PACKET_MAX;
 use socket2::{Domain, Socket, Type};
 
+const IPV4_UDP_HEADERS_LEN: usize = 20 + 8;
+const IPV6_UDP_HEADERS_LEN: usize = 40 + 8;
+
 /// The OS's route to another host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Route {
@@ -17,17 +20,18 @@ pub struct Route {
 }
 
 impl Route {
-    /// Looks up the route without sending anything.
-    ///
-    /// # Errors
-    /// If there is no route.
+    /// Looks up the route to `address` by connecting a UDP socket, which sends nothing.
     pub fn to(address: Address) -> io::Result<Self> {
         let address = SocketAddr::from(address);
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
         let socket = UdpSocket::from(socket);
         socket.connect(address)?;
 
-        let headers_len = if address.is_ipv4() { 28 } else { 48 };
+        let headers_len = if address.is_ipv4() {
+            IPV4_UDP_HEADERS_LEN
+        } else {
+            IPV6_UDP_HEADERS_LEN
+        };
         let packet_max =
             path_mtu(&socket).map_or(BASE_PACKET_MAX, |mtu| mtu.saturating_sub(headers_len));
         Ok(Self {

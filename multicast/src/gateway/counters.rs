@@ -1,5 +1,3 @@
-//! Gateway metrics.
-
 use r2p2::wire::ParseErrors;
 
 r2p2::counters! {

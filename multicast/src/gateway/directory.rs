@@ -1,8 +1,8 @@
 //! Tracks the nodes behind a gateway.
 //!
-//! Membership reports are only trusted from configured nodes and from those they have reported.
-//! Earlier epochs are ignored, because a lagging node still lists members that have left, and so
-//! are other clusters.
+//! Membership reports are only trusted from configured nodes and from nodes listed in earlier
+//! reports. Reports from other clusters are ignored. So are those with an earlier epoch, because a
+//! lagging node still lists members that have left.
 //!
 //! These rules are relaxed after [`SILENCE`], since a new group may have taken over the addresses,
 //! or all nodes may have moved.
@@ -28,7 +28,6 @@ pub(super) struct Directory {
     configured: BTreeSet<Address>,
     /// Other reported addresses, most recent last.
     learned: VecDeque<Address>,
-    /// Where requests are forwarded.
     receivers: Arc<[Address]>,
     multicast: Option<Address>,
     members: Vec<NodeAddresses>,
@@ -41,7 +40,6 @@ pub(super) struct Directory {
     confirmed: Instant,
 }
 
-/// The effect of a membership report.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Update {
     Unchanged,
@@ -76,7 +74,7 @@ impl Directory {
         self.epoch
     }
 
-    /// Any cluster matches until ours is known.
+    /// Returns whether `cluster` is the one behind this gateway, or that isn't known yet.
     pub(super) fn serves(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }
@@ -85,12 +83,13 @@ impl Directory {
         self.receivers.clone()
     }
 
-    /// Includes former members.
+    /// Returns whether `address` belongs to a current or former member.
     pub(super) fn is_node(&self, address: Address) -> bool {
         self.configured.contains(&address) || self.learned.contains(&address)
     }
 
-    /// Returns whether to trust a report from an unknown address, because all nodes may have moved.
+    /// Returns whether `from` may be a member at a new address: the known nodes have gone silent,
+    /// and its report is for our cluster and lists `from` itself.
     pub(super) fn has_moved(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
         now.since(self.confirmed) >= SILENCE
             && nodes.cluster != 0
@@ -100,12 +99,14 @@ impl Directory {
 
     /// Starts or stops unicast copies to `node`, depending on whether it's receiving our multicast.
     pub(super) fn update_reach(&mut self, node: Address, received: u64, sent: u64) {
-        if self.multicast.is_none() || !self.members.iter().any(|member| member.requests == node) {
+        let is_member = |member: &NodeAddresses| member.requests == node;
+        if self.multicast.is_none() || !self.members.iter().any(is_member) {
             return;
         }
 
         let reach = self.reach.entry(node).or_default();
-        if !reach.report(received, sent) {
+        let has_changed = reach.report(received, sent);
+        if !has_changed {
             return;
         }
 
@@ -117,7 +118,6 @@ impl Directory {
         self.choose_receivers();
     }
 
-    /// Returns the nodes that multicast doesn't reach.
     pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
         self.reach
             .iter()
@@ -166,7 +166,8 @@ impl Directory {
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
         let is_other_cluster = nodes.cluster != 0 && !self.serves(nodes.cluster);
         let is_stale = nodes.epoch < self.epoch;
-        if (is_other_cluster || is_stale) && now.since(self.confirmed) < SILENCE {
+        let is_recently_confirmed = now.since(self.confirmed) < SILENCE;
+        if (is_other_cluster || is_stale) && is_recently_confirmed {
             return Update::Outdated;
         }
 
@@ -179,6 +180,7 @@ impl Directory {
         }
 
         self.epoch = nodes.epoch;
+        // Move the reported addresses to the back, so that they're evicted last.
         for node in &nodes.nodes {
             if !self.configured.contains(&node.requests) {
                 self.learned.retain(|known| *known != node.requests);

@@ -68,11 +68,10 @@ const REFUSED_MAX: usize = 4096;
 /// the same size.
 const UPDATES_MAX: usize = 4096;
 const UPDATES_WINDOW: Duration = Duration::from_millis(100);
-/// In bytes, including the authentication tag.
-const UPDATE_LEN_MAX: usize = 9 + 16;
-/// In bytes, including the tag. SACKs are always longer than session updates, which is how we tell
-/// them apart.
-const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + 16;
+const AUTH_TAG_LEN: usize = 16;
+const UPDATE_LEN_MAX: usize = 9 + AUTH_TAG_LEN;
+/// SACKs are always longer than session updates, which is how we tell them apart.
+const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + AUTH_TAG_LEN;
 const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
 /// Delays timeouts so that several are handled together.
 const SLACK: Duration = Duration::from_millis(1);
@@ -242,10 +241,7 @@ impl Gateway {
         self.credits.get(rpc).is_some()
     }
 
-    /// Checks internal invariants, for tests and simulations.
-    ///
-    /// # Errors
-    /// Describes the first violation, which is a bug.
+    /// Checks internal invariants for tests and simulations, and describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         let credits = || self.credits.iter().map(|(_, held)| held);
         invariant!(
@@ -348,8 +344,8 @@ impl Role for Gateway {
     }
 }
 
-/// Admission control.
 impl Gateway {
+    /// Forwards a request packet to the nodes if it's valid and passes admission.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -376,8 +372,9 @@ impl Gateway {
             return;
         }
 
-        // After a pause, requests are handled before the timeout. Without this, a duplicate could
-        // pass on an overdue credit that then admits a second request.
+        // After the process was paused, requests are handled before the overdue timeout. Expire
+        // credits first, or a duplicate could be let through on a credit that is then reclaimed and
+        // given to another request.
         self.expire(now - SLACK);
         if !self.admit_packet(now, from, header, packet.payload().len()) {
             return;
@@ -395,21 +392,28 @@ impl Gateway {
         });
     }
 
-    /// Returns whether to forward a request packet with `len` bytes of payload.
-    fn admit_packet(&mut self, now: Instant, from: Address, header: &Header, len: usize) -> bool {
+    /// Decides whether to forward a request packet, charging a credit or sending a DROP as needed.
+    fn admit_packet(
+        &mut self,
+        now: Instant,
+        from: Address,
+        header: &Header,
+        payload_len: usize,
+    ) -> bool {
         let rpc = RpcId {
             client: from,
             rid: header.rid,
         };
         let id = OperationId::new(rpc, &header.extensions);
 
+        // Session updates and SACKs use seq 0, and have their own budget.
         let is_update = matches!(id.operation, Operation::Session { seq: 0, .. });
         if is_update && header.first && header.last {
-            if len <= SACK_LEN_MAX && self.updates.try_charge(now, id.key, len) {
+            if payload_len <= SACK_LEN_MAX && self.updates.try_charge(now, id.key, payload_len) {
                 self.counters.packets_of_session_updates += 1;
                 return true;
             }
-            if len > UPDATE_LEN_MAX {
+            if payload_len > UPDATE_LEN_MAX {
                 // Nodes don't answer SACKs, so a credit wouldn't be returned.
                 self.counters.sacks_dropped += 1;
                 return false;
@@ -423,11 +427,11 @@ impl Gateway {
             // If the credit expired unanswered, the group may be seeing the operation for the first
             // time.
             let needs_credit = !answered && self.credits.get(&rpc).is_none();
-            if needs_credit
-                && self.shares.admits(id.key, 1, self.limit())
-                && self.charge(now, rpc, id)
-            {
-                self.counters.credits_charged_again += 1;
+            if needs_credit && self.shares.admits(id.key, 1, self.limit()) {
+                let is_charged = self.charge(now, rpc, id);
+                if is_charged {
+                    self.counters.credits_charged_again += 1;
+                }
             }
             return true;
         }
@@ -451,9 +455,9 @@ impl Gateway {
         // If the RPC id already holds a credit, the client has abandoned that operation and we can
         // take the credit over.
         let replaced_key = self.credits.get(&rpc).map(|held| held.owner.key);
-        let needed = if replaced_key.is_some() { 0 } else { 1 };
+        let credits_needed = if replaced_key.is_some() { 0 } else { 1 };
         let limit = self.limit();
-        let is_full = !self.shares.admits(id.key, needed, limit);
+        let is_full = !self.shares.admits(id.key, credits_needed, limit);
         if let Some(pace) = &mut self.pace {
             pace.record_request(now, is_full);
         }
@@ -474,6 +478,7 @@ impl Gateway {
         true
     }
 
+    /// Answers a request with DROP, and remembers to ignore its remaining packets.
     fn refuse(&mut self, now: Instant, client: Address, header: &Header, id: OperationId) {
         self.counters.requests_refused += 1;
 
@@ -501,7 +506,6 @@ impl Gateway {
         true
     }
 
-    /// Reclaims overdue credits and forgets old operations.
     fn expire(&mut self, now: Instant) {
         while let Some((_, held)) = self.credits.pop_expired(now) {
             self.shares.remove(held.owner.key, 1);
@@ -512,17 +516,20 @@ impl Gateway {
         while self.admitted.pop_expired(now).is_some() {}
     }
 
+    /// Handles FEEDBACK from a node, which reports either answered requests or the membership.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
-        let nodes = Nodes::of(packet);
-        let has_moved =
-            matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
-        if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayTrustsNonMembers) {
+        let report = Nodes::of(packet);
+        let is_moved_node = match &report {
+            Ok(Some(nodes)) => self.directory.has_moved(now, from, nodes),
+            _ => false,
+        };
+        if !self.directory.is_node(from) && !is_moved_node && !mutated!(GatewayTrustsNonMembers) {
             guard!("gateway-feedback-of-non-member");
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }
 
-        match nodes {
+        match report {
             Ok(None) => self.release_credits(now, from, packet),
             Ok(Some(nodes)) => {
                 self.update_nodes(now, &nodes);
@@ -534,8 +541,9 @@ impl Gateway {
     }
 
     fn release_credits(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
+        let any_node_may_release = |_: &OperationId| true;
         self.credits
-            .feedback(from, packet, |_| true, &mut |_, held| {
+            .feedback(from, packet, any_node_may_release, &mut |_, held| {
                 self.shares.remove(held.owner.key, 1);
                 if held.owner.is_sessionless() {
                     self.admitted.remove(&held.owner);

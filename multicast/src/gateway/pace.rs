@@ -4,8 +4,9 @@
 //! maximum over the last [`WINDOWS`] windows. A window without refusals may just have been lightly
 //! loaded, so it can only raise the estimate.
 //!
-//! While the limit is too low, each window beats the last and the limit grows, provided that the
-//! target exceeds the minimum latency. If the group slows down, its old rates age out.
+//! While the limit is too low, each window measures a higher rate than the one before, so the limit
+//! grows as long as the target exceeds the minimum latency. If the group slows down, its old rates
+//! age out.
 
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ impl Pace {
         self.completed += 1;
     }
 
-    /// Closes the current window if it has run its course.
+    /// Starts a new window if the current one has ended, and updates the limit from its reply rate.
     fn roll(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         let elapsed = now.since(window_start);
@@ -69,15 +70,17 @@ impl Pace {
         }
 
         let rate = self.completed as f64 / elapsed.as_secs_f64();
-        // After a long gap, fill in every window that it covered.
-        let windows = (elapsed.as_nanos() / WINDOW.as_nanos()).min(WINDOWS as u128) as usize;
         if self.saturated || rate > self.highest() {
-            for _ in 0..windows {
+            // After a long gap, fill in every window that it covered.
+            let windows_elapsed = elapsed.as_nanos() / WINDOW.as_nanos();
+            for _ in 0..windows_elapsed.min(WINDOWS as u128) as usize {
                 self.rates[self.next] = rate;
                 self.next = (self.next + 1) % WINDOWS;
             }
+
             let limit = self.highest() * self.target.as_secs_f64();
-            self.limit = (limit as usize).clamp(FLOOR.min(self.ceiling), self.ceiling);
+            let floor = FLOOR.min(self.ceiling);
+            self.limit = (limit as usize).clamp(floor, self.ceiling);
         }
 
         self.window_start = Some(now);

@@ -10,17 +10,18 @@ pub(super) struct Reach {
     received: u64,
     /// Our own count when `received` last changed. `None` before the first report.
     sent: Option<u64>,
-    /// Set once `received` stalls despite new packets. They may still be in flight, so it takes
-    /// another such report to fall back to unicast.
+    /// Set once `received` stalls despite new packets, which may still be in flight.
     is_stalled: bool,
     pub(super) needs_copies: bool,
 }
 
 impl Reach {
-    /// Handles a node's report, and returns whether `needs_copies` changed.
+    /// Records that the node has `received` multicast packets while we have `sent` that many in
+    /// total, and returns whether `needs_copies` changed.
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
-        let before = self.needs_copies;
-        if received != self.received || self.sent.is_none() {
+        let needed_copies = self.needs_copies;
+        let is_first_report = self.sent.is_none();
+        if received != self.received || is_first_report {
             *self = Self {
                 received,
                 sent: Some(sent),
@@ -28,10 +29,11 @@ impl Reach {
                 needs_copies: false,
             };
         } else {
+            // Fall back to unicast only on the second report in a row without progress.
             self.needs_copies = self.is_stalled;
             self.is_stalled = self.sent != Some(sent);
         }
-        self.needs_copies != before
+        self.needs_copies != needed_copies
     }
 }
 

@@ -7,8 +7,9 @@ const FIXED_LEN: usize = 54;
 const WAITS_LEN: usize = 2 * 4;
 const REJECT_LEN: usize = 3 * 8;
 
-// The first byte is 0, 1 for a Heartbeat reply or 2 for a reply to its unicast copy, plus this
-// flag.
+// The first byte says what is being answered (1 is a Heartbeat), and may carry `HAS_DISK_SIZE`.
+const REPLY_TO_APPEND: u8 = 0;
+const REPLY_TO_HEARTBEAT_COPY: u8 = 2;
 const HAS_DISK_SIZE: u8 = 1 << 3;
 
 // The second byte holds these flags, with the format above them.
@@ -99,12 +100,12 @@ impl AppendAck {
     }
 
     /// Writes the fields.
-    pub fn emit(&self, to: &mut Writer) {
+    pub fn emit(&self, writer: &mut Writer) {
         let mut reply_kind = u8::from(self.heartbeat) + u8::from(self.of_copy);
         if self.disk_size.is_some() {
             reply_kind |= HAS_DISK_SIZE;
         }
-        to.u8(reply_kind);
+        writer.u8(reply_kind);
 
         let mut flags = (self.format.number() - 1) << FORMAT_SHIFT;
         if self.reject.is_some() {
@@ -113,63 +114,60 @@ impl AppendAck {
         if self.arrived > 0 {
             flags |= HAS_ARRIVED;
         }
-        to.u8(flags);
+        writer.u8(flags);
 
         for number in [self.matched, self.applied, self.commit, self.arm] {
-            to.u64(number);
+            writer.u64(number);
         }
-        to.u32(self.version);
+        writer.u32(self.version);
         if self.arm != 0 {
-            to.u64(self.epoch);
-            to.u64(self.tag);
+            writer.u64(self.epoch);
+            writer.u64(self.tag);
         } else {
-            to.u64(self.clock);
-            to.u64(self.fingerprint);
+            writer.u64(self.clock);
+            writer.u64(self.fingerprint);
         }
 
         if self.heartbeat {
-            to.u32(self.disk_wait_us);
-            to.u32(self.service_wait_us);
+            writer.u32(self.disk_wait_us);
+            writer.u32(self.service_wait_us);
         }
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
-                to.u64(number);
+                writer.u64(number);
             }
         }
         if self.arrived > 0 {
-            to.u64(self.arrived);
+            writer.u64(self.arrived);
         }
         if let Some(size) = self.disk_size {
-            to.u64(size);
+            writer.u64(size);
         }
     }
 
     /// Parses the fields.
-    ///
-    /// # Errors
-    /// If a field is missing or invalid.
-    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let first = from.u8()?;
-        let reply_kind = first & !HAS_DISK_SIZE;
-        let has_disk_size = first & HAS_DISK_SIZE != 0;
-        if reply_kind > 2 || (reply_kind == 0 && has_disk_size) {
+    pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let first_byte = reader.u8()?;
+        let reply_kind = first_byte & !HAS_DISK_SIZE;
+        let has_disk_size = first_byte & HAS_DISK_SIZE != 0;
+        let heartbeat = reply_kind != REPLY_TO_APPEND;
+        let of_copy = reply_kind == REPLY_TO_HEARTBEAT_COPY;
+        if reply_kind > REPLY_TO_HEARTBEAT_COPY || (!heartbeat && has_disk_size) {
             return Err(MessageError::BadValue("heartbeat"));
         }
-        let heartbeat = reply_kind > 0;
-        let of_copy = reply_kind == 2;
 
-        let flags = from.u8()?;
+        let flags = reader.u8()?;
         let format =
             Format::new((flags >> FORMAT_SHIFT) + 1).expect("any six bits are a valid format");
-        let rejects = flags & HAS_REJECT != 0;
+        let has_reject = flags & HAS_REJECT != 0;
         let has_arrived = flags & HAS_ARRIVED != 0;
 
         let mut ack = Self {
-            matched: from.number()?,
-            applied: from.number()?,
-            commit: from.number()?,
-            arm: from.u64()?,
-            version: from.u32()?,
+            matched: reader.number()?,
+            applied: reader.number()?,
+            commit: reader.number()?,
+            arm: reader.u64()?,
+            version: reader.u32()?,
             format,
             heartbeat,
             of_copy,
@@ -177,29 +175,29 @@ impl AppendAck {
         };
 
         if ack.arm != 0 {
-            if heartbeat || rejects || has_arrived {
+            if heartbeat || has_reject || has_arrived {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
-            ack.epoch = from.u64()?;
-            ack.tag = from.u64()?;
+            ack.epoch = reader.u64()?;
+            ack.tag = reader.u64()?;
         } else {
-            ack.clock = from.u64()?;
-            ack.fingerprint = from.u64()?;
+            ack.clock = reader.u64()?;
+            ack.fingerprint = reader.u64()?;
         }
 
         if heartbeat {
-            ack.disk_wait_us = from.u32()?;
-            ack.service_wait_us = from.u32()?;
+            ack.disk_wait_us = reader.u32()?;
+            ack.service_wait_us = reader.u32()?;
         }
-        if rejects {
+        if has_reject {
             ack.reject = Some(Reject {
-                index: from.number()?,
-                hint: from.number()?,
-                hint_term: from.number()?,
+                index: reader.number()?,
+                hint: reader.number()?,
+                hint_term: reader.number()?,
             });
         }
         if has_arrived {
-            ack.arrived = from.number()?;
+            ack.arrived = reader.number()?;
             if ack.arrived == 0 {
                 return Err(MessageError::BadValue(
                     "index of an Append that has arrived",
@@ -207,7 +205,7 @@ impl AppendAck {
             }
         }
         if has_disk_size {
-            ack.disk_size = Some(from.u64()?);
+            ack.disk_size = Some(reader.u64()?);
         }
         Ok(ack)
     }

@@ -31,7 +31,7 @@ impl AppendHead {
     }
 
     /// Writes the fields. The caller writes the entries after them.
-    pub fn emit(&self, to: &mut Writer) {
+    pub fn emit(&self, writer: &mut Writer) {
         for number in [
             self.prev,
             self.prev_term,
@@ -40,28 +40,25 @@ impl AppendHead {
             self.arm,
             self.entries_term,
         ] {
-            to.u64(number);
+            writer.u64(number);
         }
-        to.u32(self.count);
+        writer.u32(self.count);
     }
 
     /// Parses the fields up to the first entry.
-    ///
-    /// # Errors
-    /// If a field is missing or invalid.
-    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
         let head = Self {
-            prev: from.number()?,
-            prev_term: from.number()?,
-            commit: from.number()?,
-            persisted: from.number()?,
-            arm: from.u64()?,
-            entries_term: from.number()?,
-            count: from.u32()?,
+            prev: reader.number()?,
+            prev_term: reader.number()?,
+            commit: reader.number()?,
+            persisted: reader.number()?,
+            arm: reader.u64()?,
+            entries_term: reader.number()?,
+            count: reader.u32()?,
         };
 
-        // Otherwise the `raft` crate would treat an index outside the log as matching. See
-        // docs/internals/protocol/raft-crate.md.
+        // Only index 0 has term 0. Without this check, the `raft` crate would treat an index
+        // outside the log as matching. See docs/internals/protocol/raft-crate.md.
         if (head.prev == 0) != (head.prev_term == 0) {
             return Err(MessageError::BadValue("previous term"));
         }

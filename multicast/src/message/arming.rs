@@ -75,53 +75,50 @@ pub struct MemberProgress {
 
 // Encoded lengths in bytes.
 const ARM_MEMBER_LEN: usize = 36;
-const FIGURES_LEN: usize = 32;
+const MEMBER_PROGRESS_LEN: usize = 32;
 
 impl Arm {
     /// Writes the fields.
-    pub fn emit(&self, to: &mut Writer) {
+    pub fn emit(&self, writer: &mut Writer) {
         for number in [self.request, self.epoch, self.first] {
-            to.u64(number);
+            writer.u64(number);
         }
-        to.u8(self.unicast.into());
+        writer.u8(self.unicast.into());
 
-        to.u32(self.members.len() as u32);
+        writer.u32(self.members.len() as u32);
         for member in &self.members {
-            to.u16(member.id.node().0);
-            to.u16(u16::from(member.voter));
-            to.u32(member.id.incarnation().0);
-            to.u64(member.boot_id);
-            to.bytes(&member.address.to_bytes());
-            to.u16(0);
+            writer.u16(member.id.node().0);
+            writer.u16(u16::from(member.voter));
+            writer.u32(member.id.incarnation().0);
+            writer.u64(member.boot_id);
+            writer.bytes(&member.address.to_bytes());
+            writer.u16(0);
         }
     }
 
     /// Parses the fields.
-    ///
-    /// # Errors
-    /// If a field is missing or invalid, or a member is listed twice.
-    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let request = from.u64()?;
-        let epoch = from.u64()?;
-        let first = from.number()?;
+    pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let request = reader.u64()?;
+        let epoch = reader.u64()?;
+        let first = reader.number()?;
         if first == 0 {
             return Err(MessageError::BadValue("first index of the term"));
         }
-        let unicast = from.bool()?;
+        let unicast = reader.bool()?;
 
-        let count = from.count(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
+        let count = reader.count(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
         let mut members: Vec<ArmMember> = Vec::with_capacity(count);
         for _ in 0..count {
-            let node = node(from)?;
-            let voter = match from.u16()? {
+            let node = parse_node_id(reader)?;
+            let voter = match reader.u16()? {
                 0 => false,
                 1 => true,
                 _ => return Err(MessageError::BadValue("flag")),
             };
-            let id = MemberId::new(node, Incarnation(from.u32()?));
-            let boot_id = from.u64()?;
-            let address = Address::from_bytes(from.array()?);
-            if from.u16()? != 0 {
+            let id = MemberId::new(node, Incarnation(reader.u32()?));
+            let boot_id = reader.u64()?;
+            let address = Address::from_bytes(reader.array()?);
+            if reader.u16()? != 0 {
                 return Err(MessageError::BadValue("reserved field"));
             }
 
@@ -148,63 +145,57 @@ impl Arm {
 
 impl Armed {
     /// Writes the fields.
-    pub fn emit(&self, to: &mut Writer) {
-        to.u64(self.request);
-        to.u64(self.arm);
+    pub fn emit(&self, writer: &mut Writer) {
+        writer.u64(self.request);
+        writer.u64(self.arm);
     }
 
     /// Parses the fields.
-    ///
-    /// # Errors
-    /// If a field is missing or invalid.
-    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
         Ok(Self {
-            request: from.u64()?,
-            arm: arm_id(from)?,
+            request: reader.u64()?,
+            arm: parse_arm_id(reader)?,
         })
     }
 }
 
 impl AggCommit {
     /// Writes the fields.
-    pub fn emit(&self, to: &mut Writer) {
+    pub fn emit(&self, writer: &mut Writer) {
         for number in [self.arm, self.epoch, self.commit] {
-            to.u64(number);
+            writer.u64(number);
         }
 
-        to.u32(self.members.len() as u32);
-        for figures in &self.members {
-            to.u16(figures.id.node().0);
-            to.u16(0);
-            to.u32(figures.id.incarnation().0);
-            to.u64(figures.matched);
-            to.u64(figures.applied);
-            to.u64(figures.tag);
+        writer.u32(self.members.len() as u32);
+        for progress in &self.members {
+            writer.u16(progress.id.node().0);
+            writer.u16(0);
+            writer.u32(progress.id.incarnation().0);
+            writer.u64(progress.matched);
+            writer.u64(progress.applied);
+            writer.u64(progress.tag);
         }
     }
 
     /// Parses the fields.
-    ///
-    /// # Errors
-    /// If a field is missing or invalid.
-    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let arm = arm_id(from)?;
-        let epoch = from.u64()?;
-        let commit = from.number()?;
+    pub fn parse(reader: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let arm = parse_arm_id(reader)?;
+        let epoch = reader.u64()?;
+        let commit = reader.number()?;
 
-        let count = from.count(MEMBERS_MAX, FIGURES_LEN, "number of members")?;
+        let count = reader.count(MEMBERS_MAX, MEMBER_PROGRESS_LEN, "number of members")?;
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
-            let node = node(from)?;
-            if from.u16()? != 0 {
+            let node = parse_node_id(reader)?;
+            if reader.u16()? != 0 {
                 return Err(MessageError::BadValue("reserved field"));
             }
-            let id = MemberId::new(node, Incarnation(from.u32()?));
+            let id = MemberId::new(node, Incarnation(reader.u32()?));
             members.push(MemberProgress {
                 id,
-                matched: from.number()?,
-                applied: from.number()?,
-                tag: from.u64()?,
+                matched: reader.number()?,
+                applied: reader.number()?,
+                tag: reader.u64()?,
             });
         }
 
@@ -217,16 +208,16 @@ impl AggCommit {
     }
 }
 
-fn node(from: &mut Reader<'_>) -> Result<NodeId, MessageError> {
-    let node = NodeId(from.u16()?);
+fn parse_node_id(reader: &mut Reader<'_>) -> Result<NodeId, MessageError> {
+    let node = NodeId(reader.u16()?);
     if node == NodeId::NONE || node.0 > NodeId::MAX {
         return Err(MessageError::BadValue("node id"));
     }
     Ok(node)
 }
 
-fn arm_id(from: &mut Reader<'_>) -> Result<u64, MessageError> {
-    match from.u64()? {
+fn parse_arm_id(reader: &mut Reader<'_>) -> Result<u64, MessageError> {
+    match reader.u64()? {
         0 => Err(MessageError::BadValue("arm id")),
         id => Ok(id),
     }

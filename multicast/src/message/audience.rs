@@ -5,6 +5,8 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
 use super::{ENVELOPE_LEN, kind};
 
+const KIND_OFFSET: usize = 1;
+
 // Where the arm id is, in bytes after the envelope.
 const APPEND_ARM_OFFSET: usize = 4 * 8;
 const ACK_ARM_OFFSET: usize = 2 + 3 * 8;
@@ -23,7 +25,7 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
             .and_then(<[u8]>::first_chunk)
             .is_some_and(|arm| *arm != [0; 8])
     };
-    let is_needed = match body.get(1) {
+    let is_needed = match body.get(KIND_OFFSET) {
         Some(&kind::APPEND) => is_armed(APPEND_ARM_OFFSET),
         Some(&kind::APPEND_ACK) => is_armed(ACK_ARM_OFFSET),
         Some(&kind::ARM) => true,
@@ -36,21 +38,21 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
 /// Returns whether a node may accept `packet` from the aggregator: an Armed, an AggCommit or a
 /// relayed Append.
 ///
-/// An Append must carry the *digest* extension, which only nodes can compute, and no other. Request
-/// identities are keyed hashes too, so allowing a session extension would let one be passed off as
-/// an Append's digest.
+/// An Append must carry the *digest* extension, which only nodes can compute, and no other
+/// extension. Request identities are keyed hashes too, so with a session extension an attacker
+/// could pass one off as an Append's digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     let Some((extensions, body)) = whole_message(packet) else {
         return false;
     };
 
-    match body.get(1) {
+    match body.get(KIND_OFFSET) {
         Some(&kind::APPEND) => {
-            let others = Extensions {
+            let other_extensions = Extensions {
                 digest: None,
                 ..extensions
             };
-            extensions.digest.is_some() && others == Extensions::default()
+            extensions.digest.is_some() && other_extensions == Extensions::default()
         }
         Some(&(kind::ARMED | kind::AGG_COMMIT)) => true,
         _ => false,

@@ -1,5 +1,3 @@
-//! Big-endian field encoding.
-
 use super::NUMBER_MAX;
 
 /// Why an internal message is invalid.
@@ -107,9 +105,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `len` bytes.
-    ///
-    /// # Errors
-    /// [`MessageError::Truncated`] if fewer are left.
     #[inline]
     pub fn slice(&mut self, len: usize) -> Result<&'a [u8], MessageError> {
         let slice = self.bytes[self.position..]
@@ -120,9 +115,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next `N` bytes.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], MessageError> {
         let slice = self.slice(N)?;
@@ -130,18 +122,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one byte.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn u8(&mut self) -> Result<u8, MessageError> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Reads a one-byte flag.
-    ///
-    /// # Errors
-    /// If truncated, or neither 0 nor 1.
+    /// Reads a one-byte flag, which must be 0 or 1.
     #[inline]
     pub fn bool(&mut self) -> Result<bool, MessageError> {
         match self.u8()? {
@@ -152,45 +138,30 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads two bytes.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn u16(&mut self) -> Result<u16, MessageError> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
     /// Reads four bytes.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn u32(&mut self) -> Result<u32, MessageError> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
     /// Reads eight bytes.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn u64(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
     /// Reads sixteen bytes.
-    ///
-    /// # Errors
-    /// If truncated.
     #[inline]
     pub fn u128(&mut self) -> Result<u128, MessageError> {
         Ok(u128::from_be_bytes(self.array()?))
     }
 
     /// Skips a two-byte length and that many zero bytes, and returns the length.
-    ///
-    /// # Errors
-    /// If truncated, or a padding byte is nonzero.
     #[inline]
     pub fn padding(&mut self) -> Result<u16, MessageError> {
         let len = self.u16()?;
@@ -201,10 +172,7 @@ impl<'a> Reader<'a> {
         Ok(len)
     }
 
-    /// Reads a term or index.
-    ///
-    /// # Errors
-    /// If truncated, or not below [`NUMBER_MAX`].
+    /// Reads a term or index, which must be below [`NUMBER_MAX`].
     #[inline]
     pub fn number(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
@@ -216,9 +184,8 @@ impl<'a> Reader<'a> {
 
     /// Reads a list's length, validating it so that a sender can't force a large allocation.
     ///
-    /// # Errors
-    /// `BadValue(name)` if it exceeds `max`, or `Truncated` if that many items of `item_len_min`
-    /// bytes can't follow.
+    /// Fails with `BadValue(name)` if the length exceeds `max`, or with `Truncated` if that many
+    /// items of `item_len_min` bytes can't follow.
     #[inline]
     pub fn count(
         &mut self,
@@ -237,14 +204,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks that no bytes are left.
-    ///
-    /// # Errors
-    /// [`MessageError::TrailingBytes`] otherwise.
     #[inline]
     pub fn end(&self) -> Result<(), MessageError> {
         match self.remaining() {
             0 => Ok(()),
-            more => Err(MessageError::TrailingBytes(more)),
+            len => Err(MessageError::TrailingBytes(len)),
         }
     }
 }

@@ -84,32 +84,28 @@ impl Envelope {
 
     /// Starts a message with this envelope, and returns a writer for the rest.
     pub fn emit(&self, kind: u8) -> Writer {
-        let mut to = Writer::with_headroom(0, 128);
-        self.write(kind, &mut to);
-        to
+        let mut writer = Writer::with_headroom(0, 128);
+        self.write(kind, &mut writer);
+        writer
     }
 
     /// Encodes the envelope for a message of the given `kind`.
-    pub fn write(&self, kind: u8, to: &mut Writer) {
-        to.u8(VERSION);
-        to.u8(kind);
-        to.u16(self.from.node().0);
-        to.u32(self.from.incarnation().0);
-        to.u64(self.cluster.0);
-        to.u64(self.boot_id);
-        to.u64(self.term);
-        to.u64(self.stored);
-        to.u32(self.group.0);
-        to.u32(self.process);
+    pub fn write(&self, kind: u8, writer: &mut Writer) {
+        writer.u8(VERSION);
+        writer.u8(kind);
+        writer.u16(self.from.node().0);
+        writer.u32(self.from.incarnation().0);
+        writer.u64(self.cluster.0);
+        writer.u64(self.boot_id);
+        writer.u64(self.term);
+        writer.u64(self.stored);
+        writer.u32(self.group.0);
+        writer.u32(self.process);
     }
 
     /// Parses an envelope and the message's kind.
-    ///
-    /// # Errors
-    /// If it's malformed, including a node id outside `1..=`[`NodeId::MAX`], or other than 0 for an
-    /// aggregator.
-    pub fn parse(from: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
-        let version = from.u8()?;
+    pub fn parse(reader: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
+        let version = reader.u8()?;
         if version != VERSION {
             return Err(MessageError::Version {
                 theirs: version,
@@ -117,21 +113,21 @@ impl Envelope {
             });
         }
 
-        let kind = from.u8()?;
-        let node = NodeId(from.u16()?);
+        let kind = reader.u8()?;
+        let node = NodeId(reader.u16()?);
         let is_aggregator = matches!(kind, kind::ARMED | kind::AGG_COMMIT);
         if (node == NodeId::NONE) != is_aggregator || node.0 > NodeId::MAX {
             return Err(MessageError::BadValue("node id"));
         }
 
         let envelope = Self {
-            from: MemberId::new(node, Incarnation(from.u32()?)),
-            cluster: ClusterId(from.u64()?),
-            boot_id: from.u64()?,
-            term: from.number()?,
-            stored: from.u64()?,
-            group: GroupId(from.u32()?),
-            process: from.u32()?,
+            from: MemberId::new(node, Incarnation(reader.u32()?)),
+            cluster: ClusterId(reader.u64()?),
+            boot_id: reader.u64()?,
+            term: reader.number()?,
+            stored: reader.u64()?,
+            group: GroupId(reader.u32()?),
+            process: reader.u32()?,
         };
         Ok((envelope, kind))
     }
@@ -152,32 +148,29 @@ pub enum AggregatorInput {
 
 impl AggregatorInput {
     /// Parses the envelope and the relevant part of a message.
-    ///
-    /// # Errors
-    /// If either is malformed.
     pub fn parse(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
-        let mut from = Reader::new(bytes);
-        let (envelope, kind) = Envelope::parse(&mut from)?;
-        let seen = match kind {
+        let mut reader = Reader::new(bytes);
+        let (envelope, kind) = Envelope::parse(&mut reader)?;
+        let input = match kind {
             // Leave the entries unread.
-            kind::APPEND => Self::Append(AppendHead::parse(&mut from)?),
+            kind::APPEND => Self::Append(AppendHead::parse(&mut reader)?),
             kind::APPEND_ACK => {
-                let ack = AppendAck::parse(&mut from)?;
-                from.end()?;
+                let ack = AppendAck::parse(&mut reader)?;
+                reader.end()?;
                 Self::AppendAck(ack)
             }
             kind::ARM => {
-                let arm = Arm::parse(&mut from)?;
-                from.end()?;
+                let arm = Arm::parse(&mut reader)?;
+                reader.end()?;
                 Self::Arm(arm)
             }
             _ => Self::Other,
         };
 
-        if envelope.term == 0 && seen != Self::Other {
+        if envelope.term == 0 && input != Self::Other {
             return Err(MessageError::BadValue("term"));
         }
-        Ok((envelope, seen))
+        Ok((envelope, input))
     }
 }
 

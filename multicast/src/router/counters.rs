@@ -1,5 +1,3 @@
-//! Router metrics.
-
 r2p2::counters! {
     /// Event counts for a [`Router`](super::Router).
     pub struct RouterCounters;

@@ -149,10 +149,7 @@ impl Router {
         self.workers.iter()
     }
 
-    /// Checks internal invariants, for tests and simulations.
-    ///
-    /// # Errors
-    /// Describes the first violation, which is a bug.
+    /// Checks internal invariants for tests and simulations, and describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         let timeout = self.next_timeout().unwrap_or(Instant::FAR_FUTURE);
         for (rpc, held) in self.credits.iter() {
@@ -256,32 +253,32 @@ impl Role for Router {
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
-        let own = RouterGauges {
+        let router = RouterGauges {
             in_flight_requests: self.in_flight() as u64,
             waiting_requests: self.waiting() as u64,
             workers: self.workers().count() as u64,
         };
-        let mut all: Vec<_> = own
+        let mut gauges: Vec<_> = router
             .iter()
             .map(|(name, value)| (name.to_owned(), value))
             .collect();
 
-        for (address, unanswered) in self.workers() {
+        for (address, in_flight) in self.workers() {
             let worker = WorkerGauges {
-                worker_in_flight_requests: unanswered as u64,
+                worker_in_flight_requests: in_flight as u64,
             };
-            all.extend(
+            gauges.extend(
                 worker
                     .iter()
                     .map(|(name, value)| (format!("{name}.{address}"), value)),
             );
         }
-        all
+        gauges
     }
 }
 
-/// Forwarding and queueing.
 impl Router {
+    /// Forwards a request packet to the worker that is handling its request, or finds it a worker.
     fn handle_request(
         &mut self,
         now: Instant,
@@ -302,6 +299,7 @@ impl Router {
             client: from,
             rid: header.rid,
         };
+        // Plain servers get the packet unchanged, so it must have no extensions.
         let bytes = if !self.has_plain_servers() {
             self.forwarder.forward(packet, header, from)
         } else if packet.header_len() == HEADER_LEN {
@@ -331,15 +329,21 @@ impl Router {
         self.dispatch_or_queue(now, rpc, header, bytes);
     }
 
+    /// Sends a new request straight to a free worker if nothing is queued ahead of it. Otherwise
+    /// queues the packet, or refuses the request if the queue is full.
     fn dispatch_or_queue(&mut self, now: Instant, rpc: RpcId, header: &Header, packet: Bytes) {
         let is_new = !self.waiting.contains(&rpc);
         if is_new {
             self.counters.requests_received += 1;
-            if self.waiting.is_empty() && self.dispatch(now, rpc, std::slice::from_ref(&packet)) {
-                return;
+            if self.waiting.is_empty() {
+                let is_dispatched = self.dispatch(now, rpc, std::slice::from_ref(&packet));
+                if is_dispatched {
+                    return;
+                }
             }
         }
 
+        // In a first packet, `order` holds the packet count instead of a position.
         let order = if header.first { 0 } else { header.order };
         match self.waiting.push(now, rpc, order, packet) {
             Ok(()) if is_new => self.counters.requests_waited += 1,
@@ -369,7 +373,7 @@ impl Router {
             !matches!(self.config.choice, Choice::Jbsq | Choice::ShortestQueue)
                 || self
                     .workers()
-                    .map(|(at, unanswered)| (unanswered, at != address))
+                    .map(|(other, in_flight)| (in_flight, other != address))
                     .min()
                     .is_some_and(|(_, is_other)| !is_other),
             "the chosen worker has the fewest unanswered requests"
@@ -395,6 +399,7 @@ impl Router {
         !self.config.servers.is_empty()
     }
 
+    /// Sends queued requests to workers, oldest first, until no worker or credit is free.
     fn dispatch_waiting(&mut self, now: Instant) {
         while self.workers.any_free()
             && let Some((rpc, packets)) = self.waiting.first()
@@ -418,8 +423,9 @@ impl Router {
     }
 }
 
-/// Worker registration and FEEDBACK.
 impl Router {
+    /// Handles a worker's FEEDBACK, which may register it, report answered requests or deregister
+    /// it.
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,
@@ -455,7 +461,8 @@ impl Router {
         self.dispatch_waiting(now);
     }
 
-    /// Returns `false` only if a newer process at `from` has replaced the sender.
+    /// Registers `from` as a worker if that's permitted. Returns `false` if the message is stale
+    /// because a newer process at `from` has replaced its sender.
     fn register(&mut self, now: Instant, from: Address, epoch: u64) -> bool {
         let permitted = self
             .config

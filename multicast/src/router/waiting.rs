@@ -16,7 +16,6 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 struct Request {
-    /// The position of each of `packets` within the request.
     orders: Vec<u16>,
     packets: Vec<Bytes>,
 }
@@ -60,11 +59,11 @@ impl Waiting {
         order: u16,
         packet: Bytes,
     ) -> Result<(), PushError> {
-        let bytes = self.bytes + packet.len();
+        let new_total = self.bytes + packet.len();
         let request = self.requests.get_mut(&rpc);
         let slot = request
             .as_ref()
-            .and_then(|request| request.orders.iter().position(|known| *known == order));
+            .and_then(|request| request.orders.iter().position(|queued| *queued == order));
 
         let replaced_len = match (request, slot) {
             // Checked first, so that a duplicate can't get its request refused when the queue is
@@ -72,7 +71,7 @@ impl Waiting {
             (Some(request), Some(slot)) if request.packets[slot] == packet => {
                 return Err(PushError::Duplicate);
             }
-            _ if bytes > self.bytes_max => return Err(PushError::TooManyBytes),
+            _ if new_total > self.bytes_max => return Err(PushError::TooManyBytes),
             (Some(request), Some(slot)) => {
                 std::mem::replace(&mut request.packets[slot], packet).len()
             }
@@ -93,7 +92,7 @@ impl Waiting {
             }
         };
 
-        self.bytes = bytes - replaced_len;
+        self.bytes = new_total - replaced_len;
         Ok(())
     }
 
@@ -143,7 +142,9 @@ impl Waiting {
         );
 
         invariant!(
-            self.requests.iter().all(|(.., end)| timeout <= end),
+            self.requests
+                .iter()
+                .all(|(.., expires_at)| timeout <= expires_at),
             "a waiting request has no timer"
         );
         Ok(())

@@ -1,5 +1,3 @@
-//! Worker registration, load tracking and selection.
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -84,7 +82,7 @@ impl Workers {
             .map(|worker| (worker.id.address, worker.unanswered))
     }
 
-    /// Returns `None` if this registration is no longer current.
+    /// Returns the worker's address, or `None` if this registration is no longer current.
     pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
         self.all
             .iter()
@@ -92,18 +90,20 @@ impl Workers {
             .map(|known| known.id.address)
     }
 
+    /// Adds the worker process identified by `address` and `epoch`, replacing an earlier process at
+    /// the same address.
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
-        let known = self
+        let existing = self
             .all
             .iter()
             .position(|worker| worker.id.address == address);
-        if let Some(index) = known {
+        if let Some(index) = existing {
             if self.all[index].epoch == epoch {
                 return Registration::Known;
             }
 
-            // A registration can arrive after its successor's. If we got the order wrong, the live
-            // process registers again once the other is evicted.
+            // A late registration must not displace the process that replaced it. If this is in
+            // fact the live process, it registers again once the other one is evicted.
             if self.replaced.contains(&Process { address, epoch }) {
                 return Registration::Replaced;
             }
@@ -112,8 +112,11 @@ impl Workers {
             if self.replaced.len() >= self.limit {
                 self.replaced.pop_front();
             }
-            let epoch = self.all.remove(index).epoch;
-            self.replaced.push_back(Process { address, epoch });
+            let previous = self.all.remove(index);
+            self.replaced.push_back(Process {
+                address,
+                epoch: previous.epoch,
+            });
         } else if self.all.len() >= self.limit {
             return Registration::Full;
         }
@@ -147,8 +150,8 @@ impl Workers {
         true
     }
 
-    /// Returns whether a worker was removed. `epoch` must match, because a process's last message
-    /// can arrive after its successor's first.
+    /// Removes a worker, and returns whether it was registered. `epoch` must match, because a
+    /// process's last message can arrive after its successor's first.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
         self.all
@@ -173,7 +176,6 @@ impl Workers {
         self.all.iter().map(|worker| worker.heard + silence).min()
     }
 
-    /// Returns whether [`choose`](Self::choose) would succeed.
     pub(super) fn any_free(&self) -> bool {
         self.all.iter().any(|worker| self.is_free(worker))
     }
@@ -184,8 +186,9 @@ impl Workers {
             || mutated!(RouterIgnoresBound)
     }
 
+    /// Picks a worker for the next request. Ties go to the worker that was chosen least recently.
     pub(super) fn choose(&mut self) -> Option<WorkerRef> {
-        let chosen = match self.choice {
+        let index = match self.choice {
             Choice::Random if self.all.is_empty() => None,
             Choice::Random => Some(self.rng.random_range(0..self.all.len())),
             Choice::RoundRobin => self.min_free_by_key(|worker| (0, worker.chosen)),
@@ -195,7 +198,7 @@ impl Workers {
         }?;
 
         self.turn += 1;
-        let worker = &mut self.all[chosen];
+        let worker = &mut self.all[index];
         worker.chosen = self.turn;
         Some(worker.id)
     }

@@ -72,9 +72,6 @@ impl Default for RoleOptions {
 ///
 /// Packets are received as soon as this returns. Any instants already given to `core` must come
 /// from `clock`.
-///
-/// # Errors
-/// If the sockets can't be set up or the thread can't be spawned.
 #[expect(
     clippy::disallowed_methods,
     reason = "the shell runs the core on its own thread"
@@ -154,6 +151,7 @@ pub fn start<R: Role>(
     })
 }
 
+/// Creates a protector that expects each `joined` socket to be shared by all members and this role.
 fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtector {
     let mut protector = PacketProtector::new(config);
     for socket in joined {
@@ -414,8 +412,8 @@ impl<R: Role> Shell<R> {
     fn receive(&mut self) -> io::Result<bool> {
         let mut has_more = false;
         for socket in (0..=self.joined.len()).map(SocketId) {
-            // A packet we've just read may refer to a group datagram that arrived after the wait,
-            // so `readable` can't be trusted from then on.
+            // Once we've read a packet, check the remaining sockets even if they weren't readable:
+            // it may refer to a group datagram that arrived after the wait.
             if self.datapath.inner().readable(socket) || !self.received.is_empty() {
                 let count = self.datapath.receive(socket, BUDGET, &mut self.received)?;
                 has_more |= count >= BUDGET;
@@ -424,6 +422,7 @@ impl<R: Role> Shell<R> {
         Ok(has_more)
     }
 
+    /// Passes the received packets to the core, except for admin requests.
     fn handle_received(&mut self, now: Instant) {
         // Our own socket is read first but handled last, because its packets refer to those sent to
         // the group.
@@ -504,6 +503,7 @@ impl<R: Role> Shell<R> {
         self.datapath.transmit(&mut self.outgoing)
     }
 
+    /// Collects all counters and gauges, prefixing each name with the component it belongs to.
     fn status(&self) -> RoleStatus {
         let runtime = self
             .counters
@@ -534,7 +534,7 @@ impl<R: Role> Shell<R> {
             .map(|(name, value)| (format!("protector.{name}"), value));
         let process = (self.process_counters)();
 
-        let value = |(name, value)| CounterValue { name, value };
+        let to_counter_value = |(name, value)| CounterValue { name, value };
         RoleStatus {
             role: R::NAME.to_owned(),
             counters: core
@@ -542,10 +542,10 @@ impl<R: Role> Shell<R> {
                 .chain(sockets)
                 .chain(protector)
                 .chain(process)
-                .map(value)
+                .map(to_counter_value)
                 .collect(),
             group: self.group,
-            gauges: gauges.map(value).collect(),
+            gauges: gauges.map(to_counter_value).collect(),
             address: self.datapath.inner().local_address(OWN).to_string(),
         }
     }
@@ -580,12 +580,15 @@ enum AdminRequest {
 const ADMIN: u8 = 7;
 
 impl AdminRequest {
+    /// Returns `None` if `bytes` isn't an admin request, and so is meant for the core.
     fn parse(bytes: &[u8]) -> Option<Self> {
         // Fast path: the first few bytes rule out most packets.
-        let [_, header_size, kind, ..] = bytes else {
+        let [_, header_size, kind_and_policy, ..] = bytes else {
             return None;
         };
-        if kind >> 4 != MessageType::Request as u8 || usize::from(*header_size) == HEADER_LEN {
+        let is_request = kind_and_policy >> 4 == MessageType::Request as u8;
+        let has_extensions = usize::from(*header_size) != HEADER_LEN;
+        if !is_request || !has_extensions {
             return None;
         }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use r2p2::Address;
 use socket2::{Domain, Socket, Type};
 
-/// How often to retry a port that is in use. A killed process holds on to its ports until the
+/// How many times to retry a port that is in use. A killed process holds on to its ports until the
 /// kernel has freed its memory and finished its writes.
 const RETRIES: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -60,17 +60,17 @@ fn keys_for(field: &str) -> String {
 /// Binds a socket to `address`, waiting up to a second for the port to become free. `field` is the
 /// configuration key to mention in errors.
 pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
-    let mut opened = open(address);
+    let mut result = open(address);
     for _ in 0..RETRIES {
-        if !matches!(&opened, Err(error) if error.kind() == io::ErrorKind::AddrInUse) {
+        if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::AddrInUse) {
             break;
         }
         #[expect(clippy::disallowed_methods, reason = "no event announces a free port")]
         std::thread::sleep(RETRY_DELAY);
-        opened = open(address);
+        result = open(address);
     }
 
-    opened.map_err(|source| match source.kind() {
+    result.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
         _ => BindError::Rejected {
             field,

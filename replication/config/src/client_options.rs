@@ -1,5 +1,3 @@
-//! The client's share of the configuration.
-
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +15,9 @@ use r2p2_udp::{Provider, SetupError};
 use crate::datapath;
 use crate::keys::{KeyError, KeySource};
 use crate::names::{Names, host};
+
+/// The smallest `packet_max` that a client uses, in bytes.
+pub(crate) const PACKET_MAX_FLOOR: usize = 512;
 
 /// Client options, usually obtained from
 /// [`ClusterConfig::client_options`](crate::ClusterConfig::client_options).
@@ -81,7 +82,6 @@ pub struct ClientOptions {
     /// The datapath that sends and receives datagrams, as in the `client.datapath` key. `xdp`
     /// bypasses the kernel on the configured `interface`, which only one process can do at a time.
     pub datapath: String,
-    /// The interface used for kernel bypass.
     #[doc(hidden)]
     pub network_interface: fan_out::Interface,
     /// How long to busy-poll for replies before blocking.
@@ -171,11 +171,11 @@ impl ClientOptions {
     /// Adapts the options to the message types of `S`. Fails if one of them can't be encoded.
     #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, String> {
-        let own = S::client_hello()?;
-        let interface = if own == ClientHello::default() {
+        let typed_hello = S::client_hello()?;
+        let interface = if typed_hello == ClientHello::default() {
             self.interface.clone()
         } else {
-            own
+            typed_hello
         };
         Ok(Self {
             interface,
@@ -200,10 +200,13 @@ impl ClientOptions {
             .chain(self.group.receivers())
             .filter(|address| !host::is_placeholder(**address))
             .map(Address::ip);
-        let ip: IpAddr = if ips.clone().any(|ip| ip.is_ipv6()) {
-            Ipv6Addr::UNSPECIFIED.into()
-        } else if ips.all(|ip| ip.is_loopback() || ip.is_multicast()) {
+        let has_ipv6 = ips.clone().any(|ip| ip.is_ipv6());
+        if !has_ipv6 && ips.all(|ip| ip.is_loopback() || ip.is_multicast()) {
             return self.group.sender_socket(self.ttl);
+        }
+
+        let ip: IpAddr = if has_ipv6 {
+            Ipv6Addr::UNSPECIFIED.into()
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
@@ -293,10 +296,10 @@ impl ClientOptions {
             request_max: self.request_max,
             reply_max: self.reply_max,
             nonce_seed,
-            packet_max: self.packet_max.max(512) - seal_len,
+            packet_max: self.packet_max.max(PACKET_MAX_FLOOR) - seal_len,
             ..ClientConfig::default()
         };
-        let forwarded = ClientConfig {
+        let via_frontend = ClientConfig {
             fan_out: Route::Group,
             // Leave space for the extension that the gateway or router adds.
             packet_max: config.packet_max - r2p2::FORWARDED_LEN,
@@ -306,11 +309,11 @@ impl ClientOptions {
 
         match self.frontend {
             Frontend::Nodes => config,
-            Frontend::Gateway => forwarded,
+            Frontend::Gateway => via_frontend,
             Frontend::Router => ClientConfig {
                 sessions: false,
                 policy: Some(r2p2::wire::Policy::LoadBalanced),
-                ..forwarded
+                ..via_frontend
             },
         }
     }

@@ -1,5 +1,3 @@
-//! Parses and validates a [`ClusterConfig`], and derives each component's configuration from it.
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -34,7 +32,7 @@ use super::sections::{
     RouterSection, TelemetrySection, TimingSection,
 };
 use crate::NODES_MAX;
-use crate::client_options::{ClientOptions, Frontend};
+use crate::client_options::{ClientOptions, Frontend, PACKET_MAX_FLOOR};
 use crate::datapath::{self, without_bypass};
 use crate::keys::KeySource;
 use crate::names::{Names, host, resolver};
@@ -219,7 +217,6 @@ impl Threads {
     }
 }
 
-/// Creating, reading and writing a configuration.
 impl ClusterConfig {
     /// The default for [`spin_us`](Self::spin_us).
     pub const SPIN_US_DEFAULT: u64 = 20;
@@ -287,8 +284,8 @@ impl ClusterConfig {
 
         let mut has_warned = false;
         loop {
-            let limit = deadline.since(clock.now()).max(LOOK_UP_TIMEOUT);
-            let error = match resolver::within(limit, load) {
+            let look_up_timeout = deadline.since(clock.now()).max(LOOK_UP_TIMEOUT);
+            let error = match resolver::within(look_up_timeout, load) {
                 Ok(config) => return Ok(config),
                 Err(error) => error,
             };
@@ -313,11 +310,11 @@ impl ClusterConfig {
         let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else {
             return Ok(());
         };
-        if let Some(name) = entry
+        let unresolved = entry
             .addresses()
             .all()
-            .find_map(|address| self.names.unresolved(address))
-        {
+            .find_map(|address| self.names.unresolved(address));
+        if let Some(name) = unresolved {
             return Err(look_up_error(name));
         }
 
@@ -332,6 +329,7 @@ impl ClusterConfig {
         Err(Problem::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)).into())
     }
 
+    /// Yields the host names that didn't resolve, at most one per node or network role.
     fn unresolved_names(&self) -> impl Iterator<Item = &str> {
         let nodes = self.nodes.iter().filter_map(|entry| {
             [entry.requests, entry.peers]
@@ -371,6 +369,8 @@ impl ClusterConfig {
         File::parse(text)?.try_into()
     }
 
+    /// Builds a validated configuration from `file`, resolving its host names and discovering its
+    /// nodes.
     fn check_and_look_up(file: &File) -> Result<Self, ConfigError> {
         let schema = Self::schema();
         file.check_keys(&schema)?;
@@ -392,18 +392,20 @@ impl ClusterConfig {
         }
         config.match_groups_to_nodes();
 
-        let validated = config.find_problem();
-        // Placeholders look like remote addresses, so a misspelled host name would otherwise be
-        // reported as a missing key.
-        let needs_names = matches!(validated, Err(Problem::NoKey { .. }))
+        let validation = config.find_problem();
+
+        // Report an unresolved name if no node resolved, or if it may be why a key is required:
+        // placeholders look like remote addresses.
+        let should_report_name = matches!(validation, Err(Problem::NoKey { .. }))
             || config
                 .nodes
                 .iter()
                 .all(|entry| host::is_placeholder(entry.requests));
-        if needs_names && let Some(name) = config.unresolved_names().next() {
+        if should_report_name && let Some(name) = config.unresolved_names().next() {
             return Err(look_up_error(name));
         }
-        validated?;
+
+        validation?;
         Ok(config)
     }
 
@@ -416,11 +418,11 @@ impl ClusterConfig {
     /// If a path isn't UTF-8, or a number is too large for TOML. [`validate`](Self::validate)
     /// rejects such numbers.
     pub fn to_toml(&self) -> String {
-        let value = |config: &Self| {
+        let to_value = |config: &Self| {
             Value::try_from(config).expect("a valid configuration can be written as TOML")
         };
-        let file = value(self);
-        let mut defaults = value(&Self::default());
+        let values = to_value(self);
+        let mut defaults = to_value(&Self::default());
         // Always write out addresses, even default ones.
         if let Value::Table(defaults) = &mut defaults {
             defaults.retain(|name, _| {
@@ -433,7 +435,7 @@ impl ClusterConfig {
              keys.\n\n"
                 .to_owned();
         for section in self.sections() {
-            text += &section.write(&file, &defaults);
+            text += &section.write(&values, &defaults);
         }
         text
     }
@@ -480,7 +482,6 @@ impl TryFrom<File> for ClusterConfig {
     }
 }
 
-/// Validation and warnings.
 impl ClusterConfig {
     /// Checks everything that can be checked without opening a socket.
     ///
@@ -601,6 +602,8 @@ impl ClusterConfig {
             .is_some_and(|router| !router.servers.is_empty())
     }
 
+    /// Checks that the datapath `name`, set by `key`, exists or, if it bypasses the kernel, that
+    /// all packets are authenticated.
     fn validate_datapath_key(&self, key: &'static str, name: &str) -> Result<(), Problem> {
         if !Provider::is_bypassing(name) {
             // `auto` always exists, and resolving it would needlessly probe system calls.
@@ -610,7 +613,8 @@ impl ClusterConfig {
             return Ok(());
         }
 
-        // Don't require this build to include the datapath: most readers of the file never use it.
+        // This build may omit a bypassing datapath, because most processes that read the file never
+        // use it.
         let conflict = |plain| {
             Err(Problem::BypassUnauthenticated {
                 key,
@@ -668,16 +672,18 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that each address is usable for its purpose, and that none is used twice.
     fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
-        let mut claim = |address: Address, field: &str| match used.insert(address, field.to_owned())
-        {
-            None => Ok(()),
-            Some(first) => Err(Problem::DuplicateAddress {
+        let mut claim = |address: Address, field: &str| {
+            let Some(first) = used.insert(address, field.to_owned()) else {
+                return Ok(());
+            };
+            Err(Problem::DuplicateAddress {
                 address,
                 first,
                 second: field.to_owned(),
-            }),
+            })
         };
 
         for (index, entry) in self.nodes.iter().enumerate() {
@@ -687,6 +693,7 @@ impl ClusterConfig {
             {
                 return Err(Problem::NoGroupRequests { index });
             }
+
             let addresses = [
                 ("requests", Some(entry.requests)),
                 ("group_requests", entry.group_requests),
@@ -704,11 +711,9 @@ impl ClusterConfig {
             let field = "aggregator.address";
             check_host(field, address)?;
             claim(address, field)?;
+            let is_remote = |entry: &&NodeEntry| !entry.peers.ip().is_loopback();
             if address.ip().is_loopback()
-                && let Some(remote) = self
-                    .nodes
-                    .iter()
-                    .find(|entry| !entry.peers.ip().is_loopback())
+                && let Some(remote) = self.nodes.iter().find(is_remote)
             {
                 return Err(Problem::AggregatorOnLoopback {
                     address,
@@ -741,14 +746,14 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that each node's sockets have the right IP family for every address they send to.
     fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
-            let can_reach = |own: Address, other: Address| {
-                let own = entry.local(own);
-                host::is_placeholder(own)
-                    || host::is_placeholder(other)
-                    || own.ipv6().is_unspecified()
-                    || own.ip().is_ipv4() == other.ip().is_ipv4()
+            let can_reach = |advertised: Address, target: Address| {
+                let local = entry.local(advertised);
+                let is_unknown = host::is_placeholder(local) || host::is_placeholder(target);
+                let is_dual_stack = local.ipv6().is_unspecified();
+                is_unknown || is_dual_stack || local.ip().is_ipv4() == target.ip().is_ipv4()
             };
 
             let peers = self.nodes.iter().map(|other| other.peers);
@@ -775,6 +780,8 @@ impl ClusterConfig {
         Ok(())
     }
 
+    /// Checks that a cluster reachable from other machines has a key file or is explicitly
+    /// `insecure`.
     fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
             return match self.key_file {
@@ -829,7 +836,6 @@ impl ClusterConfig {
     }
 }
 
-/// Nodes, directories and addresses.
 impl ClusterConfig {
     /// Default maximum UDP payload between machines, in bytes. It fills an Ethernet frame.
     pub const PACKET_MAX_NETWORK: usize = 1472;
@@ -918,7 +924,6 @@ impl ClusterConfig {
         self.group_at(self.peer_group, |entry| Some(entry.peers))
     }
 
-    /// The aggregator's address, if the mode uses one.
     #[doc(hidden)]
     pub fn aggregator(&self) -> Option<Address> {
         match self.mode {
@@ -927,7 +932,6 @@ impl ClusterConfig {
         }
     }
 
-    /// The gateway or router that clients send to, if any.
     #[doc(hidden)]
     pub fn frontend(&self) -> Option<Address> {
         self.gateway
@@ -944,7 +948,6 @@ impl ClusterConfig {
         gateway.into_iter().chain(router).collect()
     }
 
-    /// Sends a probe to check that multicast works on this host, if it's enabled.
     #[doc(hidden)]
     pub fn fan_out_works(&self) -> Result<(), hovercraft_multicast::fan_out::ProbeError> {
         match self.fan_out {
@@ -969,13 +972,13 @@ impl ClusterConfig {
     /// Whether internal messages travel over a network that other machines can reach.
     #[doc(hidden)]
     pub fn leaves_this_machine(&self) -> bool {
-        let peers = self.nodes.iter().any(|entry| {
+        let has_remote_node = self.nodes.iter().any(|entry| {
             !entry.peers.ip().is_loopback()
                 || entry
                     .listen
                     .is_some_and(|listen| !listen.ip().is_loopback())
         });
-        let group = self.fan_out == FanOut::Auto
+        let has_remote_multicast = self.fan_out == FanOut::Auto
             && match self.interface() {
                 Interface::Loopback => false,
                 Interface::Toward(_) => true,
@@ -985,24 +988,29 @@ impl ClusterConfig {
                     named.resolve().is_ok_and(|interface| !interface.loopback)
                 }
             };
-        let aggregator = self
+        let has_remote_aggregator = self
             .aggregator()
             .is_some_and(|address| !address.ip().is_loopback());
-        peers || group || aggregator
+        has_remote_node || has_remote_multicast || has_remote_aggregator
     }
 
-    /// Maximum UDP payload between clients and nodes. A first request can't wait for path MTU
-    /// discovery, so across machines this is small enough for any tunnel.
+    /// Returns the maximum UDP payload between clients and nodes. A first request can't wait for
+    /// path MTU discovery, so across machines this is small enough for any tunnel.
     fn client_packet_max(&self) -> usize {
         let ceiling = if self.leaves_this_machine() {
             BASE_PACKET_MAX
         } else {
             HEADER_LEN + PAYLOAD_MAX
         };
-        self.remote_nodes()
-            .filter_map(|address| Route::to(address).ok())
-            .map(|route| route.packet_max.max(512))
-            .fold(ceiling.min(self.packet_max()), usize::min)
+        let mut packet_max = ceiling.min(self.packet_max());
+
+        for address in self.remote_nodes() {
+            if let Ok(route) = Route::to(address) {
+                let route_max = route.packet_max.max(PACKET_MAX_FLOOR);
+                packet_max = packet_max.min(route_max);
+            }
+        }
+        packet_max
     }
 
     fn remote_nodes(&self) -> impl Iterator<Item = Address> {
@@ -1023,20 +1031,23 @@ impl ClusterConfig {
         interface
     }
 
-    fn group_at(&self, address: Address, member: impl Fn(&NodeEntry) -> Option<Address>) -> Group {
+    fn group_at(
+        &self,
+        multicast: Address,
+        unicast_address: impl Fn(&NodeEntry) -> Option<Address>,
+    ) -> Group {
         match self.fan_out {
             FanOut::Auto => Group::Multicast {
-                address,
+                address: multicast,
                 interface: self.interface(),
             },
             FanOut::Unicast => Group::Unicast {
-                members: self.nodes.iter().filter_map(member).collect(),
+                members: self.nodes.iter().filter_map(unicast_address).collect(),
             },
         }
     }
 }
 
-/// Datapaths for nodes and network roles.
 impl ClusterConfig {
     /// Returns the configured datapath's provider, [attached](Provider::attach) to its interface if
     /// it bypasses the kernel.
@@ -1058,13 +1069,13 @@ impl ClusterConfig {
         )
     }
 
-    /// Resolves `auto` to the interface that has the `own` address, because only datagrams for an
-    /// interface's addresses bypass the kernel. Behind NAT, there is no such interface.
-    fn interface_at(&self, own: Option<Address>) -> Interface {
+    /// Returns the interface for kernel bypass. `auto` selects the one that has the `advertised`
+    /// address, if any, because only datagrams for an interface's own addresses bypass the kernel.
+    fn interface_at(&self, advertised: Option<Address>) -> Interface {
         if self.interface == "auto"
-            && let Some(own) = own
+            && let Some(advertised) = advertised
         {
-            let interface = Interface::Address(own.ip());
+            let interface = Interface::Address(advertised.ip());
             match interface.resolve() {
                 Ok(found) if !found.loopback => return interface,
                 Err(InterfaceError::Down { .. }) => return interface,
@@ -1075,17 +1086,15 @@ impl ClusterConfig {
     }
 }
 
-/// Configurations for individual components.
 impl ClusterConfig {
-    /// The initial membership: every node without `join = true`.
     #[doc(hidden)]
     pub fn first_membership(&self) -> Membership {
-        let first = self.nodes.iter().filter(|entry| !entry.join);
-        Membership::of_voters(first.map(|entry| (entry.member(), entry.addresses())))
+        let initial = self.nodes.iter().filter(|entry| !entry.join);
+        Membership::of_voters(initial.map(|entry| (entry.member(), entry.addresses())))
     }
 
-    /// `boot_id` identifies the member's copy of the data, and `membership` is the one at the start
-    /// of its log.
+    /// Returns the protocol configuration for the member `me`. `boot_id` identifies its copy of the
+    /// data, and `membership` is the one at the start of its log.
     #[doc(hidden)]
     pub fn node_config(
         &self,
@@ -1302,8 +1311,9 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     })
 }
 
+/// Builds the error for a host name that didn't resolve, with the resolver's reason.
 fn look_up_error(name: &str) -> ConfigError {
-    // The resolver caches its answers while a file is being read.
+    // This doesn't query DNS again while a file is being read, because answers are cached.
     let why = host::look_up(name)
         .err()
         .unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));

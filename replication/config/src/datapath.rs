@@ -51,6 +51,8 @@ enum DeviceError {
     Elsewhere(String),
 }
 
+/// Returns the name of the network device behind `interface`, checking that it receives the traffic
+/// for the `advertised` addresses.
 fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String, DeviceError> {
     let found = interface.resolve()?;
     if let Interface::Toward(host) = interface
@@ -60,7 +62,7 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
         return Err(DeviceError::NoRoute(host.ip()));
     }
 
-    // Behind NAT, no interface owns the advertised addresses.
+    // Behind NAT, no interface owns the advertised addresses, so `owners` may be empty.
     let device = device_of(&found);
     let owners: Vec<_> = advertised
         .iter()
@@ -68,10 +70,10 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
         .filter(|owner| !owner.loopback)
         .map(|owner| device_of(&owner))
         .collect();
-    match owners.first() {
-        Some(owner) if !owners.contains(&device) => Err(DeviceError::Elsewhere(owner.clone())),
-        _ => Ok(device),
+    if !owners.is_empty() && !owners.contains(&device) {
+        return Err(DeviceError::Elsewhere(owners[0].clone()));
     }
+    Ok(device)
 }
 
 /// Strips the label from an alias such as `eth0:1`, which the OS lists as an interface.

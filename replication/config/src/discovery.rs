@@ -1,8 +1,8 @@
 //! Discovers all nodes through a single DNS name: a headless service, or SRV records.
 //!
-//! Any address will do for a client, which asks it for the members. Nodes must agree on the initial
-//! members, or two that see different records would create two clusters, so they need
-//! `initial_nodes` and SRV targets whose names contain the node id.
+//! A client only needs one address, because it asks that node for the members. Nodes must agree on
+//! the initial members, or two that see different records would create two clusters. They therefore
+//! need `initial_nodes`, and SRV targets whose names contain the node id.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -41,11 +41,11 @@ pub(super) fn nodes(
         }
     } else {
         // A dual-stack node appears twice, so stick to one IP family.
-        let all = names.discover()?;
-        let same_family = all
+        let discovered = names.discover()?;
+        let same_family = discovered
             .iter()
             .copied()
-            .filter(|address| address.ip().is_ipv4() == all[0].ip().is_ipv4());
+            .filter(|address| address.ip().is_ipv4() == discovered[0].ip().is_ipv4());
         addresses.extend((1..).zip(same_family).take(NODES_MAX));
     }
 
@@ -88,17 +88,17 @@ fn targets_by_id(targets: &[String], initial_nodes: u16) -> Result<BTreeMap<u16,
         prefix = label.trim_end_matches(|c: char| c.is_ascii_digit());
         suffix = rest;
 
-        match label[prefix.len()..].parse::<u16>() {
-            Ok(id) if id > 0 && !by_id.contains_key(&id) => by_id.insert(id, target.clone()),
-            _ => {
-                return Err(format!(
-                    "the SRV target `{target}` does not contain a unique node id; name the hosts \
-                     node-1, node-2, …"
-                ));
-            }
-        };
+        let id = label[prefix.len()..].parse::<u16>().unwrap_or(0);
+        if id == 0 || by_id.contains_key(&id) {
+            return Err(format!(
+                "the SRV target `{target}` does not contain a unique node id; name the hosts \
+                 node-1, node-2, …"
+            ));
+        }
+        by_id.insert(id, target.clone());
     }
 
+    // One node too many is enough for validation to reject an excessive `initial_nodes`.
     for id in 1..=initial_nodes.min(NODES_MAX as u16 + 1) {
         by_id
             .entry(id)

@@ -1,5 +1,3 @@
-//! Configuration errors.
-
 use std::path::PathBuf;
 use std::{fmt, io};
 

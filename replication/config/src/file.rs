@@ -1,5 +1,3 @@
-//! A configuration's raw TOML.
-
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
@@ -36,15 +34,16 @@ impl File {
     }
 
     pub(crate) fn check_keys(&self, schema: &[Section]) -> Result<(), Problem> {
-        // Check this first, or the application's own keys would be reported as unknown instead.
-        if self.section().is_none()
-            && let Some((name, _)) = self
-                .root
-                .iter()
-                .find(|(name, value)| value.is_table() && unknown_fields::is_near(name, SECTION))
-        {
-            return Err(Problem::MisspeltSection(name.clone()));
+        // Look for a misspelled `[hovercraft]` first, or the application's own keys would be
+        // reported as unknown instead.
+        if self.section().is_none() {
+            for (name, value) in &self.root {
+                if value.is_table() && unknown_fields::is_near(name, SECTION) {
+                    return Err(Problem::MisspeltSection(name.clone()));
+                }
+            }
         }
+
         unknown_fields::check(self.table(), schema)
     }
 
@@ -58,10 +57,10 @@ impl File {
 
         let mut warnings = Vec::new();
         for (key, value) in &self.root {
-            let is_set = section.contains_key(key)
+            let is_set_in_section = section.contains_key(key)
                 || (key == "data_dir" && section.contains_key("durability"));
-            let alone = Table::from_iter([(key.clone(), value.clone())]);
-            if is_set || unknown_fields::check(&alone, schema).is_err() {
+            let single_key = Table::from_iter([(key.clone(), value.clone())]);
+            if is_set_in_section || unknown_fields::check(&single_key, schema).is_err() {
                 continue;
             }
 
@@ -83,6 +82,7 @@ impl File {
         self.section().unwrap_or(&self.root)
     }
 
+    /// Deserializes the [configuration's table](Self::table).
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         // Parse the text again to get line numbers in errors.
         let parse = |text| toml::Deserializer::parse(text).map_err(syntax);

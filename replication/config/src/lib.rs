@@ -20,8 +20,9 @@
 //! This crate also loads the [`keys`] and resolves the host [`names`] that the file refers to. It
 //! only reads [`trusted`] files.
 //!
-//! None of this is on the request path, so the `release` profile doesn't optimize it. Call serde
-//! and toml only from non-generic functions, or they will be instantiated in the optimized crates.
+//! None of this is on the request path, so the `release` profile doesn't optimize this crate. Call
+//! serde and toml only from non-generic functions, because generic ones are compiled in the
+//! optimized crates that use them.
 
 pub mod bind;
 mod client_options;

@@ -1,5 +1,3 @@
-//! The `[[nodes]]` tables.
-
 use hovercraft_core::id::{Incarnation, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Addresses;
 use r2p2::Address;
@@ -96,7 +94,7 @@ impl From<NodeEntry> for NodeSection {
 impl TryFrom<NodeSection> for NodeEntry {
     type Error = String;
 
-    fn try_from(written: NodeSection) -> Result<Self, String> {
+    fn try_from(section: NodeSection) -> Result<Self, String> {
         let NodeSection {
             id,
             join,
@@ -108,7 +106,7 @@ impl TryFrom<NodeSection> for NodeEntry {
             group_requests,
             peers,
             metrics,
-        } = written;
+        } = section;
         let id = id.ok_or("missing field `id`; give each node a unique number")?;
         if advertise.is_some() && requests.is_some() {
             return Err(format!(
@@ -117,6 +115,8 @@ impl TryFrom<NodeSection> for NodeEntry {
             ));
         }
 
+        // `advertise`, or a `listen` address that names one host, stands for both `requests` and
+        // `peers`.
         let shorthand = match requests {
             Some(_) => None,
             None => advertise.or(listen.filter(Address::is_host)),
@@ -130,6 +130,7 @@ impl TryFrom<NodeSection> for NodeEntry {
         };
         let requests = requests.or(shorthand).ok_or_else(|| missing("requests"))?;
         let peers = peers.or(next_port).ok_or_else(|| missing("peers"))?;
+
         Ok(Self {
             id,
             join,
@@ -145,10 +146,12 @@ impl TryFrom<NodeSection> for NodeEntry {
 }
 
 /// Deserializes `nodes`. A DNS name yields an empty list, and is resolved later.
-pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<NodeEntry>, D::Error> {
-    struct Nodes;
+pub(super) fn list_or_name<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<NodeEntry>, D::Error> {
+    struct NodesVisitor;
 
-    impl<'de> de::Visitor<'de> for Nodes {
+    impl<'de> de::Visitor<'de> for NodesVisitor {
         type Value = Vec<NodeEntry>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -164,7 +167,7 @@ pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Nod
         }
     }
 
-    from.deserialize_any(Nodes)
+    deserializer.deserialize_any(NodesVisitor)
 }
 
 impl NodeEntry {
@@ -193,12 +196,12 @@ impl NodeEntry {
         let Some(listen) = self.listen else {
             return address;
         };
-        let shift = if listen.port() == 0 {
+        let port_offset = if listen.port() == 0 {
             0
         } else {
             listen.port().wrapping_sub(self.requests.port())
         };
-        Address::new(listen.ip(), address.port().wrapping_add(shift))
+        Address::new(listen.ip(), address.port().wrapping_add(port_offset))
     }
 
     /// The node's member id in a new group.

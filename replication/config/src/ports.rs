@@ -1,5 +1,3 @@
-//! Port allocation for local clusters.
-
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::OnceLock;
@@ -63,29 +61,18 @@ impl LocalPorts {
     /// If no port is free, or sockets can't be opened.
     pub fn free(nodes: usize) -> io::Result<Self> {
         let random = entropy::random_u64();
-        // Try each port only once per process, so that its groups never share one.
         let start = *FREE_START.get_or_init(|| (random % u64::from(CANDIDATES)) as u16);
-        let next = || loop {
-            let seen = FREE_SEEN.fetch_add(1, Ordering::Relaxed);
-            if seen >= usize::from(CANDIDATES) {
-                let message = "no untried UDP port from 12000 to 31999 is free";
-                return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
-            }
-            let port = FIRST + (start + seen as u16) % CANDIDATES;
-            if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() {
-                return Ok(port);
-            }
-        };
+        let next_port = || next_free_port(start);
 
         let nodes = (0..nodes)
-            .map(|_| Ok([next()?, next()?, next()?]))
+            .map(|_| Ok([next_port()?, next_port()?, next_port()?]))
             .collect::<io::Result<_>>()?;
-        let groups = random_groups(random, [next()?, next()?]);
+        let groups = random_groups(random, [next_port()?, next_port()?]);
         Ok(Self {
             nodes,
             groups,
-            aggregator: next()?,
-            gateway: next()?,
+            aggregator: next_port()?,
+            gateway: next_port()?,
         })
     }
 
@@ -131,6 +118,23 @@ impl LocalPorts {
     }
 }
 
+/// Finds a free port, searching from offset `start`. Each port is tried only once per process, so
+/// that its groups never share one.
+fn next_free_port(start: u16) -> io::Result<u16> {
+    loop {
+        let tried = FREE_SEEN.fetch_add(1, Ordering::Relaxed);
+        if tried >= usize::from(CANDIDATES) {
+            let message = "no untried UDP port from 12000 to 31999 is free";
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
+        }
+
+        let port = FIRST + (start + tried as u16) % CANDIDATES;
+        if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() {
+            return Ok(port);
+        }
+    }
+}
+
 fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
     let [_, _, _, _, _, a, b, c] = random.to_be_bytes();
     [
@@ -142,7 +146,6 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
 /// Start of the range that [`LocalPorts::free`] searches, which lies below the ephemeral ports.
 const FIRST: u16 = 12_000;
 const CANDIDATES: u16 = 20_000;
-/// The random offset at which this process started searching.
 static FREE_START: OnceLock<u16> = OnceLock::new();
 static FREE_SEEN: AtomicUsize = AtomicUsize::new(0);
 

@@ -1,5 +1,3 @@
-//! The configuration tables other than `[[nodes]]`.
-
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -26,10 +24,11 @@ use crate::names::host;
 /// The upper bound for most durations.
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-const MEMORY_MIN: usize = 128 << 20;
-const MEMORY_DEFAULT: usize = 512 << 20;
+const MIB: usize = 1 << 20;
+const MEMORY_MIN: usize = 128 * MIB;
+const MEMORY_DEFAULT: usize = 512 * MIB;
 /// A node's fixed overhead: the binary, threads, sockets, transfers and compaction.
-const MEMORY_FIXED: usize = 32 << 20;
+const MEMORY_FIXED: usize = 32 * MIB;
 /// Approximate size of a session, excluding cached replies.
 const SESSION_BYTES: usize = 256;
 
@@ -123,17 +122,19 @@ impl LimitsSection {
 
     /// A durable node's memory budget, in bytes.
     fn memory(&self) -> usize {
-        let bytes = self
-            .memory_bytes
-            .unwrap_or_else(|| match machine::memory() {
+        let bytes = match self.memory_bytes {
+            Some(configured) => configured,
+            None => match machine::memory() {
                 Some(available) => available.min(MEMORY_DEFAULT as u64) as usize,
                 None => MEMORY_DEFAULT,
-            });
+            },
+        };
         bytes.max(MEMORY_MIN)
     }
 
-    /// Caches and queues are sized as fractions of this, adding up to half of it. It equals the
-    /// memory budget unless the replicated state needs more than the other half.
+    /// Returns the amount from which caches and queues take their shares, which add up to half of
+    /// it. This is the whole memory budget, unless the replicated state needs more than the other
+    /// half.
     fn share_base(&self) -> usize {
         let replicated = replicated_bytes(
             self.sessions_max,
@@ -141,8 +142,8 @@ impl LimitsSection {
             self.reply_max,
         );
         let memory = self.memory();
-        let left = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
-        (2 * left).clamp(MEMORY_MIN, memory)
+        let available = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
+        (2 * available).clamp(MEMORY_MIN, memory)
     }
 
     /// Size of the table cache.
@@ -151,14 +152,15 @@ impl LimitsSection {
         self.share_base() as u64 / 8
     }
 
-    /// Memory for large replies that clients have yet to pull.
+    /// Returns the memory limit for large replies that clients have yet to pull.
     pub(super) fn response_bytes_max(&self, is_durable: bool) -> usize {
         let share = if is_durable {
             self.share_base() / 16
         } else {
             usize::MAX
         };
-        share.max(2 * self.reply_max).min(RESPONSE_BYTES_MAX)
+        let floor = 2 * self.reply_max;
+        share.max(floor).min(RESPONSE_BYTES_MAX)
     }
 
     /// Warns if a durable node's budget is too small for the cluster's `settings`. Keep the sum in
@@ -168,13 +170,15 @@ impl LimitsSection {
         let Limits {
             retention,
             unordered,
-            pending_appends: held,
+            pending_appends,
             reassembly_bytes_max,
             snapshots,
             ..
         } = self.limits(0, true);
-        let queues =
-            retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
+        let queues = retention.bytes_max
+            + unordered.bytes_max
+            + pending_appends.bytes_max
+            + 2 * reassembly_bytes_max;
         let SessionLimits {
             sessions_max,
             cache_bytes_max,
@@ -197,8 +201,8 @@ impl LimitsSection {
              events and idempotency keys reach their limits. Raise `limits.memory_bytes`, or lower \
              `limits.reply_cache_bytes_max`, `limits.sessions_max`, `limits.request_max` or \
              `limits.reply_max` for the whole cluster",
-            memory >> 20,
-            needed.div_ceil(1 << 20),
+            memory / MIB,
+            needed.div_ceil(MIB),
         ))
     }
 }
@@ -249,15 +253,15 @@ impl TimingSection {
 
     pub(crate) fn timing(&self) -> Timing {
         let default = Timing::default();
-        let fresh = Duration::from_millis(self.acknowledged_within_ms);
+        let acknowledged_within = Duration::from_millis(self.acknowledged_within_ms);
         Timing {
             tick: Duration::from_millis(self.tick_ms),
-            fresh,
+            fresh: acknowledged_within,
             stuck_after: Duration::from_millis(self.hang_timeout_ms),
             deaf_window: self.stretch(default.deaf_window),
             // Followers keep bodies for 3 s, so the cap leaves time for two retransmissions by a
             // default client.
-            order_age_max: fresh.clamp(default.order_age_max, Duration::from_secs(2)),
+            order_age_max: acknowledged_within.clamp(default.order_age_max, Duration::from_secs(2)),
             ..default
         }
     }

@@ -1,5 +1,3 @@
-//! Detects unknown and removed fields.
-
 use toml::{Table, Value};
 
 use super::error::Problem;
@@ -42,7 +40,7 @@ const REMOVED: &[&str] = &[
 
 /// Reports all removed fields in `file`, or else the first unknown one.
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
-    let has = |path: &str| match path.split_once('.') {
+    let contains_path = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
         Some((section, name)) => tables(file, section)
             .iter()
@@ -51,7 +49,7 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let removed: Vec<String> = REMOVED
         .iter()
         .copied()
-        .filter(|path| has(path))
+        .filter(|path| contains_path(path))
         .map(str::to_owned)
         .collect();
     if !removed.is_empty() {
@@ -107,17 +105,21 @@ pub(super) fn is_near(name: &str, candidate: &str) -> bool {
     distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 
-/// Levenshtein distance.
+/// Returns the Levenshtein distance, keeping only one row of the usual table.
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, from) in from.chars().enumerate() {
+
+    for (i, from_char) in from.chars().enumerate() {
         let mut diagonal = row[0];
         row[0] = i + 1;
-        for (j, to) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(from != *to);
+        for (j, &to_char) in to.iter().enumerate() {
+            let substitution = diagonal + usize::from(from_char != to_char);
+            let insertion = row[j] + 1;
+            let deletion = row[j + 1] + 1;
+
             diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
+            row[j + 1] = substitution.min(insertion).min(deletion);
         }
     }
     row[to.len()]

@@ -46,14 +46,14 @@ enum Item {
 ///
 /// If the thread can't be spawned, all lines are dropped and counted.
 pub fn start() {
-    let (queue, lines) = bounded(LINES_MAX);
+    let (queue, receiver) = bounded(LINES_MAX);
     if QUEUE.set(queue).is_err() {
         return;
     }
 
     let output = move || {
         hovercraft_platform::capabilities::drop_in_helper_thread();
-        write_all(&lines, Output::new(io::stderr()));
+        write_all(&receiver, Output::new(io::stderr()));
     };
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
 
@@ -96,11 +96,11 @@ pub fn write(mut line: Vec<u8>) {
 /// Waits up to `timeout` for the queue to drain. Call this before exiting.
 pub fn flush(timeout: Duration) {
     let Some(queue) = QUEUE.get() else { return };
-    let (done, flushed) = bounded(1);
+    let (ack_tx, ack_rx) = bounded(1);
     let clock = Clock::new();
     let deadline = clock.now() + timeout;
-    if queue.send_timeout(Item::Flush(done), timeout).is_ok() {
-        _ = flushed.recv_timeout(deadline.since(clock.now()));
+    if queue.send_timeout(Item::Flush(ack_tx), timeout).is_ok() {
+        _ = ack_rx.recv_timeout(deadline.since(clock.now()));
     }
 }
 
@@ -143,7 +143,6 @@ fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) 
 
 struct Output<W> {
     to: W,
-    /// Dropped lines that have already been reported in the output.
     mentioned: u64,
     /// Whether the last line was only partly written.
     is_torn: bool,
@@ -158,7 +157,8 @@ impl<W: Write + AsRawFd> Output<W> {
         }
     }
 
-    /// Returns whether the whole line was written. `dropped` is the running total of dropped lines.
+    /// Writes `line`, after a note about any lines dropped since the last note. `dropped` is the
+    /// running total. Returns whether the whole line was written.
     fn put(&mut self, line: &[u8], dropped: u64) -> bool {
         let missing = dropped - self.mentioned;
         if missing > 0 {
@@ -174,6 +174,7 @@ impl<W: Write + AsRawFd> Output<W> {
         self.put_bytes(line)
     }
 
+    /// Writes all of `bytes`, or returns `false` on failure.
     fn put_bytes(&mut self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             match self.to.write(bytes) {
@@ -193,13 +194,15 @@ impl<W: Write + AsRawFd> Output<W> {
 }
 
 fn wait_writable(to: &impl AsRawFd) {
+    const TIMEOUT_MS: libc::c_int = 1000;
+
     let mut interest = libc::pollfd {
         fd: to.as_raw_fd(),
         events: libc::POLLOUT,
         revents: 0,
     };
     // SAFETY: `interest` is a single valid `pollfd`.
-    unsafe { libc::poll(&raw mut interest, 1, 1000) };
+    unsafe { libc::poll(&raw mut interest, 1, TIMEOUT_MS) };
 }
 
 #[cfg(test)]

@@ -36,9 +36,6 @@ pub enum Group {
 
 impl Group {
     /// Validates the addresses, without any system calls.
-    ///
-    /// # Errors
-    /// [`GroupError`] for the first invalid address.
     pub fn validate(&self) -> Result<(), GroupError> {
         match self {
             Self::Multicast { address, .. } => validate_multicast(*address),
@@ -56,12 +53,9 @@ impl Group {
 
     /// Returns a socket that receives only the group's datagrams. Closing it leaves the group.
     ///
-    /// `own` is this process's address in a unicast group, and is ignored for multicast. Several
-    /// processes on one host can join a multicast group, and each gets every datagram.
-    ///
-    /// # Errors
-    /// If the group is invalid or can't be joined.
-    pub fn join(&self, own: Address) -> Result<UdpSocket, JoinError> {
+    /// `local_address` is this process's address in a unicast group, and is ignored for multicast.
+    /// Several processes on one host can join a multicast group, and each gets every datagram.
+    pub fn join(&self, local_address: Address) -> Result<UdpSocket, JoinError> {
         self.validate()?;
 
         match self {
@@ -69,28 +63,27 @@ impl Group {
                 join_multicast(*address, &interface.resolve()?)
             }
             Self::Unicast { members } => {
-                if !members.contains(&own) {
+                if !members.contains(&local_address) {
                     return Err(JoinError::NotAMember {
-                        own,
+                        own: local_address,
                         members: list(members),
                     });
                 }
 
                 // No `SO_REUSEADDR`, or a second process could bind this address and silently steal
                 // datagrams.
-                UdpSocket::bind(own).map_err(|error| JoinError::bind(own, error))
+                UdpSocket::bind(local_address)
+                    .map_err(|error| JoinError::bind(local_address, error))
             }
         }
     }
 
     /// Returns a socket for sending to the group, bound to an ephemeral port that members can reply
     /// to.
-    ///
-    /// # Errors
-    /// If the group is invalid or the socket can't be set up.
     pub fn sender_socket(&self, ttl: u32) -> Result<UdpSocket, SenderError> {
         self.validate()?;
-        let ip = match self {
+
+        let local_ip = match self {
             Self::Multicast { address, interface } => {
                 interface.resolve()?.address_like(address.ip())
             }
@@ -103,7 +96,10 @@ impl Group {
             Self::Unicast { .. } => Ipv4Addr::UNSPECIFIED.into(),
         };
 
-        let socket = UdpSocket::bind((ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
+        let socket = UdpSocket::bind((local_ip, 0)).map_err(|source| SenderError::Bind {
+            ip: local_ip,
+            source,
+        })?;
         self.configure_sender(&socket, ttl)?;
         Ok(socket)
     }
@@ -112,15 +108,12 @@ impl Group {
     ///
     /// Sets the interface and TTL, and enables delivery to this host. Datagrams can cross `ttl - 1`
     /// routers.
-    ///
-    /// # Errors
-    /// If the group or `ttl` is invalid, or the socket can't be used on the interface.
     pub fn configure_sender(&self, socket: &UdpSocket, ttl: u32) -> Result<(), SenderError> {
         self.validate()?;
         let Self::Multicast { address, interface } = self else {
             return Ok(());
         };
-        if ttl > 255 {
+        if ttl > u32::from(u8::MAX) {
             return Err(SenderError::Ttl(ttl));
         }
         let interface = interface.resolve()?;
@@ -146,6 +139,7 @@ impl Group {
             source,
         })?;
 
+        // Hosts on another interface couldn't reply to a loopback address.
         if bound.ip().is_loopback() && !interface.loopback {
             return Err(SenderError::LoopbackOnly {
                 bound,
@@ -245,7 +239,11 @@ pub(crate) fn join_multicast(
 fn is_reserved(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],
-        IpAddr::V6(ip) => ip.octets()[1] & 0x0f <= 2,
+        IpAddr::V6(ip) => {
+            const LINK_LOCAL_SCOPE: u8 = 2;
+            let scope = ip.octets()[1] & 0x0f;
+            scope <= LINK_LOCAL_SCOPE
+        }
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) fn sign(
 }
 
 fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
-    let text = to_hex(&tag(secret, path)?);
+    let signature = to_hex(&tag(secret, path)?);
     let path = signature_path(path);
 
     let write = || {
@@ -61,7 +61,7 @@ fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), Backu
             .truncate(true)
             .custom_flags(libc::O_NOFOLLOW)
             .open(&path)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(signature.as_bytes())?;
         // A backup can't be restored without its signature, so make that durable too.
         file.sync_all()?;
         File::open(directory)?.sync_all()
@@ -84,10 +84,9 @@ pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignat
             .iter()
             .map(|secret| tag(secret, &path))
             .collect::<Result<Vec<_>, _>>()?;
-        if !expected
-            .iter()
-            .any(|tag| is_equal(to_hex(tag).as_bytes(), &signature))
-        {
+        let matches_signature =
+            |tag: &[u8; Secret::LEN]| is_equal(to_hex(tag).as_bytes(), &signature);
+        if !expected.iter().any(matches_signature) {
             return Err(BackupSignatureError::Foreign { path });
         }
     }
@@ -101,7 +100,6 @@ fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {
     })
 }
 
-/// Yields `snapshot`, followed by its label file if there is one.
 fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
     let label = Some(label_path(&snapshot)).filter(|label| label.exists());
     [snapshot].into_iter().chain(label)
@@ -113,17 +111,17 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
         source,
     };
 
-    let mut all = Vec::new();
+    let mut snapshots = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         let text = name.to_string_lossy();
         if text.ends_with(SNAPSHOT_SUFFIX)
             && !hovercraft_storage::directory::is_volume_metadata(&text)
         {
-            all.push(directory.join(&name));
+            snapshots.push(directory.join(&name));
         }
     }
-    Ok(all)
+    Ok(snapshots)
 }
 
 fn tag(secret: &Secret, path: &Path) -> Result<[u8; Secret::LEN], BackupSignatureError> {

@@ -1,12 +1,16 @@
-//! Client key expiry.
-
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// Minutes in a day.
-const DAY: u64 = 24 * 60;
+use r2p2_udp::wall_time;
+
+const MINUTES_PER_DAY: u64 = 24 * 60;
 /// How many minutes before expiry the warnings start.
-const WARNING_PERIOD: u64 = 14 * DAY;
+const WARNING_PERIOD: u64 = 14 * MINUTES_PER_DAY;
+
+/// Returns the current time, in minutes since the Unix epoch.
+pub(super) fn now_minutes() -> u64 {
+    wall_time() / 60_000_000
+}
 
 /// A key's expiry time and the current time, in minutes since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
@@ -27,24 +31,30 @@ impl Expiry {
     /// The time until or since expiry, such as `3 days`.
     pub(super) fn distance(self) -> String {
         let minutes = self.now.abs_diff(self.at);
-        let (length, unit) = [(DAY, "day"), (60, "hour")]
-            .into_iter()
-            .find(|(length, _)| minutes >= 2 * length)
-            .unwrap_or((1, "minute"));
-        let count = (minutes + length / 2) / length;
+        let (minutes_per_unit, unit) = if minutes >= 2 * MINUTES_PER_DAY {
+            (MINUTES_PER_DAY, "day")
+        } else if minutes >= 2 * 60 {
+            (60, "hour")
+        } else {
+            (1, "minute")
+        };
+
+        let count = (minutes + minutes_per_unit / 2) / minutes_per_unit;
         let plural = if count == 1 { "" } else { "s" };
         format!("{count} {unit}{plural}")
     }
 
     /// Returns `true` once a day for each key, because a process may have thousands of clients that
     /// share one.
-    pub(super) fn claim_daily_warning(self, number: u32) -> bool {
-        static WARNED: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
+    pub(super) fn claim_daily_warning(self, key_id: u32) -> bool {
+        static LAST_WARNING_DAY: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
 
         // Count days from the expiry, so that the expiry itself is reported immediately.
-        let day = (self.now as i64 - self.at as i64).div_euclid(DAY as i64);
-        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-        warned.insert((number, self.at), day) != Some(day)
+        let day = (self.now as i64 - self.at as i64).div_euclid(MINUTES_PER_DAY as i64);
+        let mut last_warning_day = LAST_WARNING_DAY
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        last_warning_day.insert((key_id, self.at), day) != Some(day)
     }
 }
 
@@ -55,17 +65,26 @@ mod tests {
     #[test]
     fn a_key_warns_once_a_day_from_two_weeks_before_its_expiry() {
         let before = |minutes| Expiry {
-            at: 100 * DAY,
-            now: 100 * DAY - minutes,
+            at: 100 * MINUTES_PER_DAY,
+            now: 100 * MINUTES_PER_DAY - minutes,
         };
-        assert!(!before(14 * DAY + 1).is_near() && before(14 * DAY).is_near());
+        assert!(
+            !before(14 * MINUTES_PER_DAY + 1).is_near() && before(14 * MINUTES_PER_DAY).is_near()
+        );
         assert!(!before(1).has_passed() && before(0).has_passed());
         assert_eq!(
-            [3 * DAY - 1, DAY, 1].map(|left| before(left).distance()),
+            [3 * MINUTES_PER_DAY - 1, MINUTES_PER_DAY, 1].map(|left| before(left).distance()),
             ["3 days", "24 hours", "1 minute"]
         );
         assert_eq!(
-            [DAY + 2, DAY + 1, DAY, 1, 0].map(|left| before(left).claim_daily_warning(7)),
+            [
+                MINUTES_PER_DAY + 2,
+                MINUTES_PER_DAY + 1,
+                MINUTES_PER_DAY,
+                1,
+                0
+            ]
+            .map(|left| before(left).claim_daily_warning(7)),
             [true, false, true, false, true]
         );
     }

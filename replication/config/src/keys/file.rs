@@ -1,5 +1,3 @@
-//! The key file format and its on-disk protection.
-
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -252,33 +250,33 @@ impl KeyFile {
     /// Creates a file that only this user can read. Never overwrites an existing one.
     pub(super) fn write(&self, path: &Path) -> Result<(), KeyError> {
         // Link the finished file into place, so that processes can safely race to create it.
-        let new = path.with_extension(format!(
+        let temp_path = path.with_extension(format!(
             "new-{:016x}",
             hovercraft_platform::entropy::random_u64()
         ));
         let write = || {
-            trusted::check(&new)?;
+            trusted::check(&temp_path)?;
             let mut file = OpenOptions::new()
                 .write(true)
                 .create_new(true)
                 .mode(0o600)
-                .open(&new)?;
+                .open(&temp_path)?;
             file.write_all(self.to_text().as_bytes())?;
             file.sync_all()?;
-            fs::hard_link(&new, path)
+            fs::hard_link(&temp_path, path)
         };
 
         let written = write();
-        _ = fs::remove_file(&new);
+        _ = fs::remove_file(&temp_path);
         written.map_err(|source| KeyError::unwritable(path, source))
     }
 
     /// Atomically replaces the file at `path`.
     pub(super) fn replace(&self, path: &Path) -> Result<(), KeyError> {
-        let new = path.with_extension("replacement");
-        _ = fs::remove_file(&new);
-        self.write(&new)?;
-        fs::rename(&new, path).map_err(|source| KeyError::Unwritable {
+        let temp_path = path.with_extension("replacement");
+        _ = fs::remove_file(&temp_path);
+        self.write(&temp_path)?;
+        fs::rename(&temp_path, path).map_err(|source| KeyError::Unwritable {
             path: path.to_owned(),
             source,
         })
@@ -303,7 +301,6 @@ impl KeyFile {
     }
 }
 
-/// Bytes that serialize as hex.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Hex<const N: usize>(pub(super) [u8; N]);
 

@@ -1,13 +1,11 @@
-//! Key creation and rotation.
-
 use std::path::Path;
 use std::time::Duration;
 
 use hovercraft_platform::entropy;
 use r2p2_seal::{ClientKeys, ClusterSecrets, Key, Rotation, Secret};
-use r2p2_udp::wall_time;
 
 use super::Keys;
+use super::expiry::now_minutes;
 use super::file::{Hex, KeyError, KeyFile, Numbered, NumberedGates, Owner};
 
 /// Creates a cluster key file. Fails if `path` already exists.
@@ -16,9 +14,6 @@ pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
 }
 
 /// Performs one rotation `step` on the cluster key file at `path`.
-///
-/// # Errors
-/// If the file is unusable or not a cluster key file, or if the step is out of order.
 pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     let (_, mut secrets) = read_cluster(path)?;
     secrets.rotate(step, new_secret).map_err(|expected| {
@@ -46,15 +41,17 @@ pub fn create_client(
 ) -> Result<u32, KeyError> {
     let (keys, secrets) = read_cluster(cluster)?;
     // Derive the id from the name, so that a reissued key still owns the client's sessions.
-    let number = keys.key_ids_of(name)[0];
+    let key_id = keys.key_ids_of(name)[0];
+
+    // An expiry of 0 means never.
     let expiry = lifetime.map_or(0, |lifetime| {
-        u32::try_from(wall_time() / 60_000_000 + lifetime.as_secs() / 60).unwrap_or(u32::MAX)
+        u32::try_from(now_minutes() + lifetime.as_secs() / 60).unwrap_or(u32::MAX)
     });
     let ClientKeys {
         request,
         answer,
         refusal,
-    } = secrets.client(number, rights, expiry);
+    } = secrets.client(key_id, rights, expiry);
 
     let hex = |key: Key| Some(Hex(key.emit()));
     let file = KeyFile {
@@ -65,7 +62,7 @@ pub fn create_client(
         ..KeyFile::new(Owner::Client)
     };
     file.write(path)?;
-    Ok(number)
+    Ok(key_id)
 }
 
 /// Derives a key file for gateways and routers from the `cluster` key file.

@@ -61,13 +61,14 @@ pub struct Keys {
 }
 
 impl Keys {
+    /// Reads a key file, and checks that it has all the secrets that its kind of owner needs.
     fn read(path: &Path) -> Result<Self, KeyError> {
         let file = KeyFile::read(path)?;
         let invalid = |why: &str| KeyError::Invalid {
             path: path.to_owned(),
             why: why.to_owned(),
         };
-        let numbered = |secrets: Vec<Numbered>| -> Epochs {
+        let to_epochs = |secrets: Vec<Numbered>| -> Epochs {
             secrets
                 .into_iter()
                 .map(|entry| (entry.epoch, Secret::new(entry.secret.0)))
@@ -85,8 +86,8 @@ impl Keys {
             Owner::Cluster => {
                 let archive = file.archive.ok_or_else(|| invalid("a secret is missing"))?;
                 let cluster = ClusterSecrets::new(
-                    numbered(file.members),
-                    numbered(file.clients),
+                    to_epochs(file.members),
+                    to_epochs(file.clients),
                     Secret::new(archive.0),
                 )
                 .ok_or_else(|| invalid("a secret is missing"))?;
@@ -122,9 +123,9 @@ impl Keys {
                     .into_iter()
                     .map(|entry| (entry.epoch, Gates::new(entry.secret.0)));
                 keys.gateway = Some(GatewayKeys {
-                    roles: numbered(file.roles),
-                    feedback: numbered(file.feedback),
-                    refusals: numbered(file.refusals),
+                    roles: to_epochs(file.roles),
+                    feedback: to_epochs(file.feedback),
+                    refusals: to_epochs(file.refusals),
                     gates: gates.collect(),
                 });
             }
@@ -133,8 +134,8 @@ impl Keys {
                     return Err(invalid("a secret is missing"));
                 }
                 keys.aggregator = Some(AggregatorKeys {
-                    roles: numbered(file.roles),
-                    aggregation: numbered(file.aggregation),
+                    roles: to_epochs(file.roles),
+                    aggregation: to_epochs(file.aggregation),
                 });
             }
         }
@@ -152,9 +153,6 @@ impl Keys {
     /// Returns the protector configuration for one of a node's threads. `sockets` gives each
     /// socket's role, by index. `permits_plain` allows unencrypted requests that have no header
     /// extensions.
-    ///
-    /// # Errors
-    /// If this isn't the cluster key file.
     pub fn node(
         &self,
         sockets: Vec<SocketRole>,
@@ -171,9 +169,6 @@ impl Keys {
     }
 
     /// Returns the protector configuration for a client, whose gateway or router is `frontend`.
-    ///
-    /// # Errors
-    /// If this is a gateway's or aggregator's key file, or the key has expired.
     pub fn client(&self, frontend: Option<Address>) -> Result<ProtectorConfig, KeyError> {
         self.check_expiry()?;
         let Some(client) = &self.client else {
@@ -191,13 +186,13 @@ impl Keys {
     }
 
     fn expiry(&self) -> Option<Expiry> {
-        let at = self.client.as_ref()?.request.name.expiry;
-        if at == 0 {
+        let expires_at = self.client.as_ref()?.request.name.expiry;
+        if expires_at == 0 {
             return None;
         }
         Some(Expiry {
-            at: at.into(),
-            now: wall_time() / 60_000_000,
+            at: expires_at.into(),
+            now: expiry::now_minutes(),
         })
     }
 
@@ -230,18 +225,15 @@ impl Keys {
 
     /// Like [`warning`](Self::warning), but at most once a day per process.
     pub fn take_warning(&self) -> Option<String> {
-        let number = self.client_key_id()?;
+        let key_id = self.client_key_id()?;
         let expiry = self.expiry()?;
-        if !expiry.is_near() || !expiry.claim_daily_warning(number) {
+        if !expiry.is_near() || !expiry.claim_daily_warning(key_id) {
             return None;
         }
         self.warning()
     }
 
     /// Returns the protector configuration for querying a network role's status.
-    ///
-    /// # Errors
-    /// If this is a client's key file.
     pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
         let Some(roles) = self.roles() else {
             let remedy = "the cluster's key file, or one from `hovercraft key gateway`";
@@ -251,9 +243,6 @@ impl Keys {
     }
 
     /// Returns the protector configuration for a gateway or router at `address`.
-    ///
-    /// # Errors
-    /// If this is a client's or aggregator's key file.
     pub fn gateway(
         &self,
         address: Address,
@@ -272,9 +261,6 @@ impl Keys {
 
     /// Returns the protector configuration for an aggregator. `sockets` gives each socket's role,
     /// by index.
-    ///
-    /// # Errors
-    /// If this is a client's or gateway's key file.
     pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<ProtectorConfig, KeyError> {
         let Some(aggregator) = &self.aggregator else {
             let remedy = "a key file from `hovercraft key aggregator`";
@@ -283,7 +269,6 @@ impl Keys {
         Ok(aggregator.protector(new_protector(), sockets, AGGREGATED))
     }
 
-    /// The secrets that protect status queries to network roles.
     fn roles(&self) -> Option<&Epochs> {
         self.gateway
             .as_ref()
@@ -320,10 +305,7 @@ impl Keys {
     }
 
     /// Signs a snapshot just written to the backup `directory`, along with its label. Does nothing
-    /// unless this is the cluster key file.
-    ///
-    /// # Errors
-    /// On I/O errors, or if another user could have replaced a file.
+    /// unless this is the cluster key file, and fails if another user could have replaced a file.
     pub fn sign_backup(
         &self,
         directory: &Path,
@@ -335,10 +317,8 @@ impl Keys {
         }
     }
 
-    /// Verifies a backup directory or a single snapshot file. Call this before parsing any of it.
-    ///
-    /// # Errors
-    /// If a snapshot isn't signed with this key, or another user could modify it afterwards.
+    /// Verifies the signatures of a backup directory or a single snapshot file, and that no other
+    /// user can modify it afterwards. Call this before parsing any of it.
     pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
         backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
@@ -369,7 +349,7 @@ impl Keys {
     /// Returns the key ids of the client `name`, one per accepted epoch. Empty unless this is the
     /// cluster key file.
     pub fn key_ids_of(&self, name: &str) -> Vec<u32> {
-        let number = |(epoch, secret): &(u8, Secret)| {
+        let key_id = |(epoch, secret): &(u8, Secret)| {
             let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
             // Setting this bit avoids a collision with the owner's serial.
             ClientKey::number(*epoch, u32::from_be_bytes([a, b, c, d]) | 2)
@@ -377,7 +357,7 @@ impl Keys {
         self.cluster
             .iter()
             .flat_map(ClusterSecrets::clients)
-            .map(number)
+            .map(key_id)
             .collect()
     }
 
@@ -388,7 +368,6 @@ impl Keys {
     }
 }
 
-/// A protector configuration with a fresh random seed and no keys.
 fn new_protector() -> ProtectorConfig {
     ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

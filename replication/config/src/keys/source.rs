@@ -1,5 +1,3 @@
-//! Locates a process's key file, creating it for a local cluster.
-
 use std::path::{Path, PathBuf};
 
 use super::Keys;

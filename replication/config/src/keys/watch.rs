@@ -1,5 +1,3 @@
-//! Reloads keys at runtime.
-
 use super::{KeyError, KeySource, Keys};
 use crate::file_watch::FileWatch;
 
@@ -15,8 +13,9 @@ pub struct KeyWatch {
 impl KeyWatch {
     /// Reads the keys and starts watching their file. Returns `None` with `insecure`.
     pub fn load(source: &KeySource) -> Result<Option<(Self, Keys)>, KeyError> {
-        // Watch first so that no change is missed, unless loading has yet to create the file.
-        let before = source
+        // Start watching before reading, so that no change is missed. If `load` has to create the
+        // file, it's watched afterwards.
+        let existing_file = source
             .path()
             .map(FileWatch::new)
             .filter(FileWatch::is_regular);
@@ -25,7 +24,7 @@ impl KeyWatch {
         };
 
         let watch = Self {
-            file: before.unwrap_or_else(|| FileWatch::new(&keys.path)),
+            file: existing_file.unwrap_or_else(|| FileWatch::new(&keys.path)),
             is_outdated: false,
         };
         Ok(Some((watch, keys)))
@@ -45,9 +44,9 @@ impl KeyWatch {
         }
 
         let path = self.file.path();
-        let adopted = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
-        self.is_outdated = adopted.is_err();
-        match &adopted {
+        let result = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
+        self.is_outdated = result.is_err();
+        match &result {
             Ok(_) => {
                 tracing::info!(path = %path.display(), "reloaded the changed key file")
             }
@@ -56,6 +55,6 @@ impl KeyWatch {
                 "the key file has changed, but this process keeps its old key: {error}"
             ),
         }
-        adopted.ok()
+        result.ok()
     }
 }

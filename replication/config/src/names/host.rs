@@ -16,9 +16,6 @@ const ADDRESSES_MAX: usize = 16;
 const DISCARD: u128 = 0x100 << 112;
 
 /// Resolves `host:port` to its preferred address. May block for seconds.
-///
-/// # Errors
-/// If `text` is malformed or doesn't resolve.
 pub fn look_up(text: &str) -> Result<Address, String> {
     Ok(look_up_all(text)?[0])
 }
@@ -33,18 +30,18 @@ pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     let (host, port) = split(text)?;
     let found = resolver::addresses(host)
         .map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
-    let mut all: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
-    if all.is_empty() {
+    let mut addresses: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
+    if addresses.is_empty() {
         return Err(format!("`{text}` has no address"));
     }
 
-    all.sort_by_cached_key(|address| {
+    addresses.sort_by_cached_key(|address| {
         let ip = address.ip();
         (ip.is_loopback(), ip.is_ipv6(), !is_local(ip), *address)
     });
-    all.dedup();
-    all.truncate(ADDRESSES_MAX);
-    Ok(all)
+    addresses.dedup();
+    addresses.truncate(ADDRESSES_MAX);
+    Ok(addresses)
 }
 
 /// Returns the SRV targets of `name` as a sorted, non-empty list of `host:port`.
@@ -59,7 +56,6 @@ pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
     Ok(targets)
 }
 
-/// See [`resolver::prepare`].
 pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
     resolver::prepare(
         addresses
@@ -125,8 +121,9 @@ pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Addres
 
 /// Deserializes a list of addresses, all of which must resolve.
 pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
-    let all = Vec::<String>::deserialize(from)?;
-    all.iter()
+    let texts = Vec::<String>::deserialize(from)?;
+    texts
+        .iter()
         .map(|text| look_up(text))
         .collect::<Result<_, _>>()
         .map_err(de::Error::custom)

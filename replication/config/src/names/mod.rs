@@ -54,7 +54,7 @@ impl Names {
             .and_then(Value::as_array)
             .into_iter()
             .flatten();
-        let role = |section: &str| {
+        let role_name = |section: &str| {
             file.get(section)?
                 .get("address")?
                 .as_str()
@@ -65,9 +65,9 @@ impl Names {
         Self {
             nodes: nodes.filter_map(NodeNames::of_entry).collect(),
             discovery: file.get("nodes").and_then(Value::as_str).map(str::to_owned),
-            aggregator: role("aggregator"),
-            gateway: role("gateway"),
-            router: role("router"),
+            aggregator: role_name("aggregator"),
+            gateway: role_name("gateway"),
+            router: role_name("router"),
         }
     }
 
@@ -95,7 +95,7 @@ impl Names {
     /// Adds the host names that `membership` records for other members without a configured name.
     #[inline] // Called from the network thread, which needs an optimized copy.
     pub fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
-        let mut all = self.clone();
+        let mut names = self.clone();
         for (id, name) in membership.names.iter() {
             if id.node() == me || self.of_node(id.node()).is_some() {
                 continue;
@@ -112,14 +112,14 @@ impl Names {
                     address.to_string()
                 }
             };
-            all.nodes.push(NodeNames {
+            names.nodes.push(NodeNames {
                 node: id.node(),
                 requests: with_name(addresses.requests),
                 group_requests: addresses.group_requests.map(with_name),
                 peers: with_name(addresses.peers),
             });
         }
-        all
+        names
     }
 
     /// Returns those `names` that aren't a configured node's `requests` address.
@@ -199,6 +199,7 @@ impl NodeNames {
         })
     }
 
+    /// Reads one `[[nodes]]` table. Returns `None` if it's incomplete or has only IP addresses.
     fn of_entry(entry: &Value) -> Option<Self> {
         let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
         let node = NodeId(u16::try_from(entry.get("id")?.as_integer()?).ok()?);
@@ -225,22 +226,23 @@ impl NodeNames {
 
     /// Returns a full set of addresses for each IP address that `peers` resolves to.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
-        let (own_host, _) = host::split(&self.peers)?;
-        let complete = |peers: Address| {
-            let other = |text: &str| match host::split(text)? {
-                (name, port) if name == own_host => Ok(Address::new(peers.ip(), port)),
+        let (peers_host, _) = host::split(&self.peers)?;
+        let addresses_for = |peers: Address| {
+            // Addresses that share the host name of `peers` must share its IP address too.
+            let resolve = |text: &str| match host::split(text)? {
+                (name, port) if name == peers_host => Ok(Address::new(peers.ip(), port)),
                 _ => host::look_up(text),
             };
             Ok(Addresses {
                 peers,
-                requests: other(&self.requests)?,
-                group_requests: self.group_requests.as_deref().map(other).transpose()?,
+                requests: resolve(&self.requests)?,
+                group_requests: self.group_requests.as_deref().map(resolve).transpose()?,
             })
         };
 
         host::look_up_all(&self.peers)?
             .into_iter()
-            .map(complete)
+            .map(addresses_for)
             .collect()
     }
 }

@@ -73,7 +73,6 @@ fn query(name: &str) -> Answer {
     Ok(addresses.map(|address| address.ip().to_string()).collect())
 }
 
-/// Lookups that share a time limit.
 struct LookUps {
     clock: Clock,
     timeout: Duration,
@@ -120,6 +119,8 @@ impl LookUps {
         self.answers.insert(name.to_owned(), answer);
     }
 
+    /// Waits for the answer for `name` until the shared time limit, caching other answers that
+    /// arrive meanwhile.
     fn finish(&mut self, name: &str) -> Answer {
         self.start(name);
         loop {
@@ -127,12 +128,13 @@ impl LookUps {
                 return reply.clone();
             }
 
-            // A client only needs one node, so leave it the remaining time for its request.
-            let has_host = self
+            // Once a host has resolved, stop early. A client only needs one node, and can use the
+            // remaining time for its request.
+            let has_resolved_host = self
                 .answers
                 .iter()
                 .any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
-            let timeout = if has_host {
+            let timeout = if has_resolved_host {
                 self.timeout / 2
             } else {
                 self.timeout

@@ -11,6 +11,10 @@ const CLASS_INTERNET: c_int = 1;
 const TYPE_SRV: u16 = 33;
 /// Limits the labels and compression pointers in a name, to break pointer loops.
 const STEPS_MAX: usize = 128;
+// Lengths in bytes, from RFC 1035.
+const HEADER_LEN: usize = 12;
+const QUESTION_TAIL_LEN: usize = 4;
+const RECORD_HEADER_LEN: usize = 10;
 
 #[cfg_attr(target_env = "gnu", link(name = "resolv"))]
 unsafe extern "C" {
@@ -51,18 +55,24 @@ pub(super) fn query(name: &str) -> Result<Vec<String>, String> {
         .ok_or_else(failed)
 }
 
+/// Extracts each SRV target from a DNS response as `host:port`. Returns `None` if the response is
+/// malformed.
 fn targets(message: &[u8]) -> Option<Vec<String>> {
     let mut counts = message.get(4..8)?;
-    let mut rest = message.get(12..)?;
-    for _question in 0..counts.get_u16() {
+    let question_count = counts.get_u16();
+    let answer_count = counts.get_u16();
+
+    let mut rest = message.get(HEADER_LEN..)?;
+    for _ in 0..question_count {
         let (_, after_name) = name(message, rest)?;
-        rest = after_name.get(4..)?;
+        rest = after_name.get(QUESTION_TAIL_LEN..)?;
     }
 
     let mut all = Vec::new();
-    for _answer in 0..counts.get_u16() {
+    for _ in 0..answer_count {
+        // A record's header starts with its type, and ends with the length of its data.
         let (_, after_name) = name(message, rest)?;
-        let (header, after_header) = after_name.split_at_checked(10)?;
+        let (header, after_header) = after_name.split_at_checked(RECORD_HEADER_LEN)?;
         let data_len = (&header[8..]).get_u16();
         let (data, next) = after_header.split_at_checked(data_len.into())?;
         rest = next;
@@ -70,6 +80,7 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
             continue;
         }
 
+        // The data holds the priority, weight, port and target.
         let port = data.get(4..6)?.get_u16();
         let (host, _) = name(message, data.get(6..)?)?;
         if !host.is_empty() {
@@ -82,20 +93,26 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
     Some(all)
 }
 
-/// Parses the name at the start of `at`, following compression pointers into `message`. Also
-/// returns the remaining bytes.
-fn name<'a>(message: &'a [u8], mut at: &'a [u8]) -> Option<(String, &'a [u8])> {
+/// Parses the name at the start of `input`, following compression pointers into `message`. Also
+/// returns the bytes that follow the name.
+fn name<'a>(message: &'a [u8], mut input: &'a [u8]) -> Option<(String, &'a [u8])> {
+    const POINTER_FLAG: u8 = 0xc0;
+
     let mut labels = Vec::new();
-    let mut after = None;
+    let mut after_first_pointer = None;
     for _ in 0..STEPS_MAX {
-        match at.try_get_u8().ok()? {
-            0 => return Some((labels.join("."), after.unwrap_or(at))),
-            high @ 0xc0.. => {
-                let offset = u16::from_be_bytes([high & 0x3f, at.try_get_u8().ok()?]);
-                after.get_or_insert(at);
-                at = message.get(offset.into()..)?;
+        match input.try_get_u8().ok()? {
+            0 => return Some((labels.join("."), after_first_pointer.unwrap_or(input))),
+            high @ POINTER_FLAG.. => {
+                let low = input.try_get_u8().ok()?;
+                let offset = u16::from_be_bytes([high & !POINTER_FLAG, low]);
+                after_first_pointer.get_or_insert(input);
+                input = message.get(offset.into()..)?;
             }
-            len => labels.push(str::from_utf8(at.split_off(..usize::from(len))?).ok()?),
+            len => {
+                let label = input.split_off(..usize::from(len))?;
+                labels.push(str::from_utf8(label).ok()?);
+            }
         }
     }
     None

@@ -115,7 +115,6 @@ pub(super) struct Field {
     is_common: bool,
     /// For example, "1 to 255".
     range: Option<String>,
-    /// The current value, if it's out of range.
     violation: Option<String>,
 }
 
@@ -262,6 +261,7 @@ impl Section {
                 lines += &format!("# {name} = {text}\n");
             }
         }
+
         match (self.name, self.index) {
             (name, _) if name.is_empty() || lines.is_empty() => lines,
             (name, None) => format!("\n[{name}]\n{lines}"),

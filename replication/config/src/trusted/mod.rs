@@ -4,9 +4,9 @@
 //! symlink leading to it. Sticky directories such as `/tmp` are fine along the way, because other
 //! users can't remove or rename our entries in them.
 //!
-//! Everything here builds on [`check`]. There is no TOCTOU race, because components are checked
-//! from first to last and nobody else can change one that has passed. Missing components could
-//! still appear, so we create those exclusively and never use one unchecked.
+//! Everything here builds on [`check`]. It's free of TOCTOU races, because it checks components
+//! from first to last, and no other user can change one that has passed. A missing component could
+//! still appear later, so we create those exclusively and never use one unchecked.
 //!
 //! Errors are [`PermissionDenied`](io::ErrorKind::PermissionDenied), wrapping an [`Untrusted`].
 
@@ -28,7 +28,6 @@ use writers::{is_open_to_others, is_trusted_user};
 /// Linux's limit on symlinks in a path.
 const LINKS_MAX: usize = 40;
 const STICKY: u32 = 0o1000;
-/// Search permission for group and others.
 const OTHERS_ENTER: u32 = 0o011;
 
 /// A path component that another user could tamper with.
@@ -94,96 +93,96 @@ impl From<Untrusted> for io::Error {
 /// Checks that `path` is trusted as far as it exists, and returns whether all of it does.
 pub fn check(path: &Path) -> io::Result<bool> {
     // A relative path doesn't depend on the working directory's ancestors.
-    let mut reached = PathBuf::from(if path.is_absolute() { "/" } else { "." });
-    inspect(&reached, &fs::metadata(&reached)?)?;
+    let mut checked = PathBuf::from(if path.is_absolute() { "/" } else { "." });
+    inspect(&checked, &fs::metadata(&checked)?)?;
 
-    let mut rest = path.to_owned();
-    let mut links = 0;
+    let mut remaining = path.to_owned();
+    let mut links_followed = 0;
     loop {
-        let mut components = rest.components();
+        let mut components = remaining.components();
         let Some(component) = components.next() else {
             return Ok(true);
         };
-        let next = reached.join(component);
-        rest = components.as_path().to_owned();
+        let next = checked.join(component);
+        remaining = components.as_path().to_owned();
 
-        let found = match fs::symlink_metadata(&next) {
+        let metadata = match fs::symlink_metadata(&next) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            found => found?,
+            metadata => metadata?,
         };
         // On macOS, an inherited pipe appears here directly instead of as a link.
-        if reached == Path::new("/dev/fd") && found.file_type().is_fifo() {
+        if checked == Path::new("/dev/fd") && metadata.file_type().is_fifo() {
             return Ok(true);
         }
 
-        inspect(&next, &found)?;
+        inspect(&next, &metadata)?;
         // In a user namespace, root and other users may share a uid, and any of them can add
         // entries to a sticky directory.
-        let is_foreign = found.uid() != 0 && found.uid() != own_uid();
-        if is_foreign && fs::metadata(&reached)?.mode() & STICKY != 0 {
+        let is_foreign = metadata.uid() != 0 && metadata.uid() != own_uid();
+        if is_foreign && fs::metadata(&checked)?.mode() & STICKY != 0 {
             return Err(Untrusted::Owner {
                 path: for_display(&next),
-                owner: found.uid(),
+                owner: metadata.uid(),
             }
             .into());
         }
 
-        if !found.is_symlink() {
-            reached = next;
-        } else if reached.starts_with("/proc") && reached.ends_with("fd") {
+        if !metadata.is_symlink() {
+            checked = next;
+        } else if checked.starts_with("/proc") && checked.ends_with("fd") {
             // This links to an open file, which may have no name. An inherited pipe or terminal is
             // fine, whoever created it.
-            let found = fs::metadata(&next)?;
-            if found.is_file() || found.is_dir() {
-                inspect(&next, &found)?;
+            let metadata = fs::metadata(&next)?;
+            if metadata.is_file() || metadata.is_dir() {
+                inspect(&next, &metadata)?;
             }
-            reached = next;
-        } else if links < LINKS_MAX {
-            links += 1;
-            rest = fs::read_link(&next)?.join(rest);
+            checked = next;
+        } else if links_followed < LINKS_MAX {
+            links_followed += 1;
+            remaining = fs::read_link(&next)?.join(remaining);
         } else {
             return Err(io::Error::from_raw_os_error(libc::ELOOP));
         }
     }
 }
 
-/// Checks a single path component.
-fn inspect(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
-    check_owner(path, found)?;
-    let is_sticky = found.is_dir() && found.mode() & STICKY != 0;
+fn inspect(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
+    check_owner(path, metadata)?;
+    let is_sticky = metadata.is_dir() && metadata.mode() & STICKY != 0;
     // Writing to a device such as `/dev/null` doesn't change what we read from it.
-    if found.is_symlink() || is_sticky || found.file_type().is_char_device() {
+    if metadata.is_symlink() || is_sticky || metadata.file_type().is_char_device() {
         Ok(())
     } else {
-        check_mode(path, found)
+        check_mode(path, metadata)
     }
 }
 
-fn check_owner(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
-    let owner = found.uid();
+fn check_owner(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
+    let owner = metadata.uid();
     if is_trusted_user(owner) {
         return Ok(());
     }
 
     let path = for_display(path);
-    if found.is_symlink() {
+    if metadata.is_symlink() {
         Err(Untrusted::Link { path, owner })
     } else {
         Err(Untrusted::Owner { path, owner })
     }
 }
 
-fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
-    if is_open_to_others(path, found) {
+fn check_mode(path: &Path, metadata: &Metadata) -> Result<(), Untrusted> {
+    if is_open_to_others(path, metadata) {
         return Err(Untrusted::Writable {
             path: for_display(path),
-            mode: found.mode() & 0o7777,
-            group: found.gid(),
+            mode: metadata.mode() & 0o7777,
+            group: metadata.gid(),
         });
     }
     check_hidden(path, Access::Write)
 }
 
+/// Fails if other users may have `access` in a way that the permission bits don't show.
 fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
     match hidden_access(path, access) {
         Some(why) => Err(Untrusted::Hidden {
@@ -209,19 +208,19 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Permission bits only matter where other users can reach the path, since our own files just
-/// follow the umask. Ownership always matters.
+/// Recursively checks `path`. Ownership always matters, but permission bits only if the path
+/// `is_reachable` by other users, since our own files just follow the umask.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
-    let found = fs::metadata(path)?;
-    check_owner(path, &found)?;
+    let metadata = fs::metadata(path)?;
+    check_owner(path, &metadata)?;
     if is_reachable {
-        check_mode(path, &found)?;
+        check_mode(path, &metadata)?;
     }
-    if !found.is_dir() {
+    if !metadata.is_dir() {
         return Ok(());
     }
 
-    let is_reachable = is_reachable && found.mode() & OTHERS_ENTER != 0;
+    let is_reachable = is_reachable && metadata.mode() & OTHERS_ENTER != 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         if hovercraft_storage::directory::is_volume_metadata(&entry.file_name().to_string_lossy()) {

@@ -1,5 +1,3 @@
-//! Decides whether other users can write to a file.
-
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,31 +14,35 @@ pub(super) fn is_trusted_user(uid: u32) -> bool {
 }
 
 /// Whether the permission bits let an untrusted user other than the owner write.
-pub(super) fn is_open_to_others(path: &Path, found: &Metadata) -> bool {
-    let by_all = found.mode() & 0o002 != 0;
+pub(super) fn is_open_to_others(path: &Path, metadata: &Metadata) -> bool {
+    let is_world_writable = metadata.mode() & 0o002 != 0;
     // With an ACL, the group bits cover every user that it lists.
-    let by_group =
-        || found.mode() & 0o020 != 0 && (may_have_posix_acl(path) || !is_own_group(path, found));
-    (by_all || by_group()) && !is_volume_of_container(path, found)
+    let is_group_writable = || {
+        metadata.mode() & 0o020 != 0 && (may_have_posix_acl(path) || !is_own_group(path, metadata))
+    };
+    (is_world_writable || is_group_writable()) && !is_volume_of_container(path, metadata)
 }
 
-fn is_own_group(path: &Path, found: &Metadata) -> bool {
+/// Whether only trusted users belong to the group that owns `path`.
+fn is_own_group(path: &Path, metadata: &Metadata) -> bool {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
-    let gid = found.gid();
+    let gid = metadata.gid();
     if let Some(is_private) = is_private(gid, &users, &groups, is_trusted_user) {
         return is_private;
     }
 
     // An unnamed group means we're in a container. Kubernetes assigns volumes to the pod's
     // `fsGroup`, and makes their directories setgid.
-    let directory = if found.is_dir() {
+    let directory = if metadata.is_dir() {
         path
     } else {
         hovercraft_storage::directory::parent(path)
     };
-    let is_inherited = fs::metadata(directory).is_ok_and(|found| found.mode() & SET_GROUP_ID != 0);
-    gid == 0 || is_member(gid) && (gid == own_uid() || is_inherited && is_in_pod())
+    let is_setgid = fs::metadata(directory).is_ok_and(|dir| dir.mode() & SET_GROUP_ID != 0);
+    let is_pod_group = || is_setgid && is_in_pod();
+
+    gid == 0 || (is_member(gid) && (gid == own_uid() || is_pod_group()))
 }
 
 /// Whether `gid` is named after a trusted user and has only trusted members. The name matters
@@ -58,21 +60,24 @@ pub(super) fn is_private(
     fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {
         text.lines().filter_map(|line| {
             let mut fields = line.split(':');
-            Some((fields.next()?, fields.nth(1)?.parse().ok()?, fields.next()?))
+            let name = fields.next()?;
+            let _password = fields.next()?;
+            let id = fields.next()?.parse().ok()?;
+            Some((name, id, fields.next()?))
         })
     }
 
     let (group, _, members) = rows(groups).find(|(_, id, _)| *id == gid)?;
     let is_trusted_name =
         |name: &str| rows(users).any(|(user, uid, _)| user == name && is_trusted(uid));
-    let mut by_login = rows(users).filter(|(_, _, primary)| primary.parse() == Ok(gid));
-    let mut listed = members.split(',').filter(|name| !name.is_empty());
+    let mut primary_members = rows(users).filter(|(_, _, primary)| primary.parse() == Ok(gid));
+    let mut listed_members = members.split(',').filter(|name| !name.is_empty());
 
     // Some systems put accounts such as `halt` in root's group.
     Some(
         is_trusted_name(group)
-            && listed.all(is_trusted_name)
-            && (gid == 0 || by_login.all(|(_, uid, _)| is_trusted(uid))),
+            && listed_members.all(is_trusted_name)
+            && (gid == 0 || primary_members.all(|(_, uid, _)| is_trusted(uid))),
     )
 }
 
@@ -81,16 +86,19 @@ fn is_member(gid: u32) -> bool {
     // SAFETY: `getgroups` writes at most `groups.len()` ids.
     let count = unsafe { libc::getgroups(groups.len() as libc::c_int, groups.as_mut_ptr()) };
     // SAFETY: `getegid` has no preconditions.
-    let own = unsafe { libc::getegid() };
-    gid == own || groups[..usize::try_from(count).unwrap_or(0)].contains(&gid)
+    let effective_gid = unsafe { libc::getegid() };
+    gid == effective_gid || groups[..usize::try_from(count).unwrap_or(0)].contains(&gid)
 }
 
 /// Whether `path` is a container volume. These often have mode 777 even though they are read-only
 /// or private to one pod.
-fn is_volume_of_container(path: &Path, found: &Metadata) -> bool {
+fn is_volume_of_container(path: &Path, metadata: &Metadata) -> bool {
     let is_mount_point =
-        || fs::metadata(path.join("..")).is_ok_and(|above| above.dev() != found.dev());
-    found.is_dir() && found.uid() == 0 && is_mount_point() && (is_in_pod() || is_read_only(path))
+        || fs::metadata(path.join("..")).is_ok_and(|parent| parent.dev() != metadata.dev());
+    metadata.is_dir()
+        && metadata.uid() == 0
+        && is_mount_point()
+        && (is_in_pod() || is_read_only(path))
 }
 
 /// Kubernetes sets this variable in every container.

@@ -1,5 +1,3 @@
-//! A blocking wrapper around [`hovercraft_admin::operator`].
-
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;

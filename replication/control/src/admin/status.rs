@@ -1,5 +1,3 @@
-//! Status queries for nodes and network roles.
-
 use std::io;
 
 use bytes::Bytes;
@@ -57,6 +55,7 @@ pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStat
     }
 }
 
+/// Sends a status request to `address`, and blocks until it completes or times out.
 fn query(
     mut connection: Connection,
     options: &ClientOptions,
@@ -68,11 +67,10 @@ fn query(
         let completed = connection
             .wait(options.timeout)
             .map_err(StatusError::Socket)?;
-        if let Some(completion) = completed
-            .into_iter()
-            .find(|completion| completion.ticket == ticket)
-        {
-            return Ok(completion.outcome);
+        for completion in completed {
+            if completion.ticket == ticket {
+                return Ok(completion.outcome);
+            }
         }
     }
 }

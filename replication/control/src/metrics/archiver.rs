@@ -1,5 +1,3 @@
-//! Metrics and health checks for `cluster backup --follow`.
-
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 

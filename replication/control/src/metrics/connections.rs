@@ -22,13 +22,11 @@ const LIFETIME: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 const LISTENER: Token = Token(0);
-/// The waker that stops the server.
 pub(super) const STOP: Token = Token(1);
 
 pub(super) struct Connections {
     poll: Poll,
     listener: TcpListener,
-    /// The token required for `/metrics`.
     bearer: Option<String>,
     watch: Option<KeyWatch>,
     /// Only loopback connections can be exempt from the token. Elsewhere, a local connection could
@@ -37,7 +35,6 @@ pub(super) struct Connections {
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
-    /// When to resume accepting after a failure.
     accept_at: Option<Instant>,
 }
 
@@ -46,7 +43,6 @@ struct Connection {
     /// Whether the client is this user or root on loopback, and so needs no token.
     is_exempt: bool,
     received: Vec<u8>,
-    /// The unsent part of the response.
     answer: Option<Vec<u8>>,
     closes_at: Instant,
 }
@@ -76,7 +72,7 @@ impl Connections {
     }
 
     /// Serves requests until the [`STOP`] waker fires.
-    pub(super) fn serve(mut self, mut reply: impl FnMut(Request) -> Response) {
+    pub(super) fn serve(mut self, mut handler: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
             let deadline = self
@@ -92,16 +88,17 @@ impl Connections {
                 tracing::warn!(%error, "cannot poll for connections; stopping the metrics server");
                 return;
             }
-            let mut should_accept = self.accept_at.is_some_and(|at| self.clock.now() >= at);
+
+            let mut should_accept = self.accept_at.is_some_and(|due| self.clock.now() >= due);
             for event in &events {
                 match event.token() {
                     STOP => return,
                     LISTENER => should_accept = true,
-                    token => self.advance(token, &mut reply),
+                    token => self.advance(token, &mut handler),
                 }
             }
             if should_accept {
-                self.accept(&mut reply);
+                self.accept(&mut handler);
             }
 
             let now = self.clock.now();
@@ -109,7 +106,8 @@ impl Connections {
         }
     }
 
-    fn accept(&mut self, reply: &mut impl FnMut(Request) -> Response) {
+    /// Accepts all pending connections, first reloading the bearer token if the key file changed.
+    fn accept(&mut self, handler: &mut impl FnMut(Request) -> Response) {
         self.accept_at = None;
         // Keep the old token if the new file has none, rather than opening the metrics to everyone.
         if let Some(watch) = &mut self.watch
@@ -120,7 +118,7 @@ impl Connections {
 
         loop {
             match self.listener.accept() {
-                Ok((stream, _)) => self.add(stream, reply),
+                Ok((stream, _)) => self.add(stream, handler),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // The client hung up before we accepted.
                 Err(error)
@@ -138,7 +136,7 @@ impl Connections {
         }
     }
 
-    fn add(&mut self, mut stream: TcpStream, answer: &mut impl FnMut(Request) -> Response) {
+    fn add(&mut self, mut stream: TcpStream, handler: &mut impl FnMut(Request) -> Response) {
         if self.open.len() >= CONNECTIONS_MAX {
             self.close_oldest();
         }
@@ -146,12 +144,8 @@ impl Connections {
         self.last_token.0 += 1;
         let token = self.last_token;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if self
-            .poll
-            .registry()
-            .register(&mut stream, token, interest)
-            .is_err()
-        {
+        let registered = self.poll.registry().register(&mut stream, token, interest);
+        if registered.is_err() {
             return;
         }
 
@@ -168,7 +162,7 @@ impl Connections {
             closes_at,
         };
         self.open.insert(token, connection);
-        self.advance(token, answer);
+        self.advance(token, handler);
     }
 
     /// Evicts the oldest connection, preferring one that hasn't sent a full request.
@@ -185,11 +179,11 @@ impl Connections {
         }
     }
 
-    fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request) -> Response) {
+    fn advance(&mut self, token: Token, handler: &mut impl FnMut(Request) -> Response) {
         let Some(connection) = self.open.get_mut(&token) else {
             return;
         };
-        match connection.advance(self.bearer.as_deref(), answer) {
+        match connection.advance(self.bearer.as_deref(), handler) {
             Ok(false) => {}
             // Finished, or the client hung up.
             Ok(true) | Err(_) => _ = self.open.remove(&token),
@@ -197,7 +191,7 @@ impl Connections {
     }
 }
 
-/// Locks the metrics when the key file is a client's, which has no token.
+/// Generates a token that nobody knows, to deny access if the key file has no token.
 fn unguessable_token() -> String {
     entropy::secret().map(|byte| format!("{byte:02x}")).concat()
 }
@@ -207,23 +201,23 @@ impl Connection {
     fn advance(
         &mut self,
         bearer: Option<&str>,
-        answer: impl FnOnce(Request) -> Response,
+        handler: impl FnOnce(Request) -> Response,
     ) -> io::Result<bool> {
-        let mut rest = match self.answer.take() {
-            Some(rest) => rest,
+        let mut unsent = match self.answer.take() {
+            Some(unsent) => unsent,
             None => match self.receive(bearer)? {
-                Some(request) => answer(request).emit(),
+                Some(request) => handler(request).emit(),
                 None => return Ok(false),
             },
         };
 
-        while !rest.is_empty() {
-            match self.stream.write(&rest) {
+        while !unsent.is_empty() {
+            match self.stream.write(&unsent) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(sent) => _ = rest.drain(..sent),
+                Ok(sent) => _ = unsent.drain(..sent),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.answer = Some(rest);
+                    self.answer = Some(unsent);
                     return Ok(false);
                 }
                 Err(error) => return Err(error),

@@ -1,5 +1,3 @@
-//! Metrics derived from status reports, and those of the supervisor and archiver.
-
 r2p2::counters! {
     /// Gauges derived from the fields of a node's status report.
     pub(super) struct NodeGauges;

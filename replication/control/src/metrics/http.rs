@@ -11,11 +11,8 @@ const HEADERS_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Request {
-    /// `GET /metrics`
     Metrics,
-    /// `GET /livez`
     Live,
-    /// `GET /readyz`
     Ready,
     /// `GET /metrics` without the required bearer token.
     Unauthorized,
@@ -57,7 +54,6 @@ impl Request {
         })
     }
 
-    /// The error response, if the request can't be served.
     pub(super) fn refusal(self) -> Option<Response> {
         Some(match self {
             Self::Metrics | Self::Live | Self::Ready => return None,
@@ -94,6 +90,7 @@ fn is_from_web_page(header: &httparse::Header<'_>) -> bool {
         return header.name.eq_ignore_ascii_case("origin");
     }
 
+    // DNS rebinding needs a domain name, so IP addresses and `localhost` are safe.
     let value = str::from_utf8(header.value).unwrap_or_default();
     let host = match value.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => host,

@@ -6,15 +6,17 @@
 //! | `/livez` | 200 if the process is responsive |
 //! | `/readyz` | 200 if it also participates fully in the group, otherwise 503 with the reason |
 //!
-//! A [`MetricsServer`] runs on its own thread and queries the process's status over UDP, as an
-//! operator would, returning 503 if there is no answer. Metrics therefore cost nothing until
+//! A [`MetricsServer`] runs on its own thread. It queries the process's status over UDP as an
+//! operator would, and returns 503 if there is no answer. Metrics therefore cost nothing until
 //! they're scraped, and reveal nothing that an operator can't see. The service's own metrics come
-//! from a local read. Archivers don't answer datagrams, so they publish to [`ArchiverMetrics`].
+//! from a local read. Archivers don't answer datagrams, so they publish to [`ArchiverMetrics`]
+//! instead.
 //!
 //! A node's server outlives its restarts, during which only `/livez` succeeds.
 //!
 //! `/metrics` requires a bearer token derived from the cluster key. On loopback, this user and root
-//! are exempt because they can read the key anyway; web pages in their browser are not.
+//! don't need it, because they can read the key anyway. That exemption doesn't cover requests from
+//! web pages.
 //!
 //! Metrics are named `hovercraft_<part>_<name>`, plus `_total` for counters, and are labeled with
 //! `group` and either `node` or `role`.
@@ -190,7 +192,6 @@ enum Report {
     Role(RoleStatus),
 }
 
-/// Answers HTTP requests from the subject's status.
 struct Reporter {
     subject: Subject,
     local: Option<LocalReplica>,
@@ -207,6 +208,7 @@ struct CachedReport {
 
 impl Reporter {
     fn answer(&mut self, request: Request) -> Response {
+        // While the subject is restarting, the process is live but not ready.
         match (self.outage)() {
             Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
             Some(reason) => return Response::not_ready(reason),
@@ -239,6 +241,7 @@ impl Reporter {
         Response::new("200 OK", "ok\n")
     }
 
+    /// Returns the subject's status, querying it unless a recent result is cached.
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
         if let Some(last) = &self.last
@@ -246,6 +249,7 @@ impl Reporter {
         {
             return last.result.clone();
         }
+
         let report = match self.subject {
             Subject::Node(node) => {
                 admin::status(&self.options, node).map(|report| Report::Node(Box::new(report)))

@@ -173,7 +173,6 @@ const EXPORTED: &[&str] = &[
     "hovercraft_tables_waits_for_space_total",
 ];
 
-/// The exported metrics.
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     let mut exported = declared();
     exported
@@ -320,6 +319,8 @@ impl Reference {
         self.add(part, Kind::Gauge, None, described);
     }
 
+    /// Registers the `described` pairs of name and help text, deriving each Prometheus name.
+    /// Counters that differ only in their reason share one metric.
     fn add(
         &mut self,
         part: &'static str,
@@ -333,26 +334,25 @@ impl Reference {
             } else {
                 (name, "")
             };
-            let total = if kind == Kind::Counter { "_total" } else { "" };
+            let suffix = if kind == Kind::Counter { "_total" } else { "" };
             let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS) {
                 "_seconds"
             } else {
                 ""
             };
             let family = family.trim_end_matches(MICROSECONDS);
-            let metric = format!("hovercraft_{part}_{family}{unit}{total}");
+            let metric = format!("hovercraft_{part}_{family}{unit}{suffix}");
 
-            let new = || Metric {
-                kind,
-                label,
-                reasons: BTreeMap::new(),
-            };
-            let documentation = documentation.trim().replace(['`', '[', ']'], "");
-            self.metrics
+            let help = documentation.trim().replace(['`', '[', ']'], "");
+            let entry = self
+                .metrics
                 .entry(metric.clone())
-                .or_insert_with(new)
-                .reasons
-                .insert(reason, documentation);
+                .or_insert_with(|| Metric {
+                    kind,
+                    label,
+                    reasons: BTreeMap::new(),
+                });
+            entry.reasons.insert(reason, help);
             self.series
                 .insert(format!("{part}.{name}"), Series { metric, reason });
         }

@@ -16,6 +16,7 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     for (name, value) in node_gauges(report).iter() {
         families.add(&format!("node.{name}"), value);
     }
+
     for peer in &report.peers {
         let gauges = PeerGauges {
             matched_index: peer.matched,
@@ -25,6 +26,7 @@ pub(super) fn of_node(report: &StatusReport) -> String {
             families.add(&format!("peer.{name}.{}", peer.node), value);
         }
     }
+
     for counter in &report.counters {
         families.add(&counter.name, counter.value);
     }
@@ -108,7 +110,6 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 
 /// Samples grouped by metric, as the text format requires.
 pub(super) struct Families {
-    /// The labels shared by every sample, already formatted.
     common: String,
     /// Each metric's sample lines, without the leading name.
     samples: BTreeMap<&'static str, Vec<String>>,
@@ -154,29 +155,31 @@ impl Families {
             let seconds = bound.as_micros() as f64 / 1e6;
             samples.push(format!("_bucket{{{labels},le=\"{seconds}\"}} {count}"));
         }
+
         let count = histogram.count();
         samples.push(format!("_bucket{{{labels},le=\"+Inf\"}} {count}"));
         samples.push(format!("_sum{{{labels}}} {}", histogram.sum_ns / 1e9));
         samples.push(format!("_count{{{labels}}} {count}"));
     }
 
-    /// Looks up a status report name, and returns its labels and its metric's samples.
+    /// Looks up a `part.name` or `part.name.label`, and returns its formatted labels and its
+    /// metric's samples. Returns `None` if it isn't exported.
     fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
-        let (name, label) = match name.match_indices('.').nth(1) {
+        let (name, label_value) = match name.match_indices('.').nth(1) {
             Some((dot, _)) => (&name[..dot], &name[dot + 1..]),
             None => (name, ""),
         };
         let series = REFERENCE.series.get(name)?;
-        let (metric, about) = REFERENCE.metrics.get_key_value(&series.metric)?;
+        let (metric_name, metric) = REFERENCE.metrics.get_key_value(&series.metric)?;
 
         let mut labels = self.common.clone();
-        if let Some(name) = about.label {
-            _ = write!(labels, ",{name}=\"{}\"", escape(label));
+        if let Some(name) = metric.label {
+            _ = write!(labels, ",{name}=\"{}\"", escape(label_value));
         }
         if !series.reason.is_empty() {
             _ = write!(labels, ",reason=\"{}\"", series.reason);
         }
-        Some((labels, self.samples.entry(metric).or_default()))
+        Some((labels, self.samples.entry(metric_name).or_default()))
     }
 
     pub(super) fn render(&self) -> String {

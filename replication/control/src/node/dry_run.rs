@@ -21,11 +21,11 @@ use super::stored_state::StoredState;
 use crate::admin::Operator;
 use crate::metrics::MetricsListener;
 
-/// Dry-runs `node`'s startup, returning its stored state and the first error from each of its keys,
-/// datapath, ports and data.
+/// Checks `node`'s keys, datapath, ports and data without starting it. Returns its stored state,
+/// and the first error from each check.
 ///
-/// An invalid configuration is reported alone. A kernel-bypass datapath stays attached until the
-/// process exits.
+/// If the configuration is invalid, nothing else is checked. A kernel-bypass datapath stays
+/// attached until the process exits.
 pub fn dry_run(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,
@@ -49,7 +49,7 @@ pub fn dry_run(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartE
         }
     };
 
-    // Connecting a client would create the key file if it's missing.
+    // Ask the peers only if the key file exists, because connecting would create it.
     if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
         state.set_running(active_version_of_peers(config, node));
     }
@@ -75,6 +75,7 @@ fn check_ports(
     Ok(())
 }
 
+/// Checks that the node's data directory is usable, and reads what it contains.
 fn check_data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
     if config.durability() == Durability::Memory {
         return Ok(StoredState::default());

@@ -1,5 +1,3 @@
-//! The error type for node failures.
-
 use std::error::Error;
 use std::sync::Arc;
 use std::{fmt, io, iter};
@@ -110,7 +108,7 @@ impl NodeError {
             return format!("node {node} was asked to stop");
         };
 
-        let what = match self.os_error() {
+        let reason = match self.os_error() {
             // Whichever step ran out of descriptors, its own advice would be misleading.
             Some(error) if is_out_of_descriptors(error) => format!(
                 "the process is out of file descriptors: {error}. No acknowledged request is \
@@ -121,9 +119,9 @@ impl NodeError {
         };
 
         match cause {
-            RunError::Start(StartError::Config(_)) => what,
-            RunError::Start(_) => format!("cannot start node {node}: {what}"),
-            _ => format!("node {node} stopped: {what}"),
+            RunError::Start(StartError::Config(_)) => reason,
+            RunError::Start(_) => format!("cannot start node {node}: {reason}"),
+            _ => format!("node {node} stopped: {reason}"),
         }
     }
 }

@@ -1,5 +1,3 @@
-//! Type-erased service construction.
-
 use std::fmt;
 use std::sync::Arc;
 

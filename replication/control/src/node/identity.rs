@@ -56,7 +56,8 @@ struct Directory {
 }
 
 impl Unidentified {
-    /// Loads a durable node's store, if it has one.
+    /// Gathers what the node knows at startup: its configuration and, if it's durable, the contents
+    /// of its data directory.
     pub(super) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -121,7 +122,8 @@ impl Unidentified {
         };
 
         match &store {
-            // Never set aside data that belongs to another process, node or version, marked or not.
+            // Never set aside data that belongs to another process, node or version, even if it's
+            // marked as stale.
             Err(
                 error @ (StorageError::InUse(_)
                 | StorageError::Foreign { .. }
@@ -129,7 +131,7 @@ impl Unidentified {
             ) => {
                 return Err(error.clone().into());
             }
-            // Find out now if we can't store an identity, rather than after being assigned one.
+            // Check now that we can store an identity, rather than fail after being assigned one.
             Ok(None) => {
                 storage::check_disk_size(&path)?;
                 storage::create_directory(&path, Safety::Synced)?;
@@ -139,7 +141,8 @@ impl Unidentified {
         }
 
         let found = match stale_store::read(&path) {
-            // Even an unreadable mark forbids voting with this data.
+            // A stale-store mark forbids voting with this data, even if the mark itself is
+            // unreadable.
             Err(StorageError::Damaged(what)) => Found {
                 data: Data::Damaged { owner: None, what },
                 mark: None,
@@ -163,20 +166,20 @@ impl Unidentified {
         start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
 
-    /// Waits for an identity, polling `keeps_waiting` every few milliseconds. Returns `None` if
-    /// that cancels the wait.
+    /// Waits for an identity, polling `should_keep_waiting` every few milliseconds. Returns `None`
+    /// if that cancels the wait.
     pub(super) fn wait(
         &mut self,
         config: &ClusterConfig,
         endpoint: &mut Endpoint,
-        keeps_waiting: &mut dyn FnMut() -> bool,
+        should_keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<Option<Startup>, StartError> {
         let mut host = ThisHost {
             node: self.start.node,
             files: &mut self.files,
             connection: Connection::open(&config.client_options().for_reports())?,
             sockets: WaitingSockets::new(config, endpoint).map_err(StartError::Thread)?,
-            keeps_waiting,
+            should_keep_waiting,
             is_stopping: false,
             next_data_check: Instant::ZERO,
             has_seen_data: false,
@@ -228,6 +231,8 @@ impl Files {
                 .is_some_and(|directory| directory.path.join(MANIFEST).exists())
     }
 
+    /// Applies a change to the data directory on behalf of the start procedure. Does nothing for an
+    /// in-memory node.
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
         let Some(Directory { path, safety }) = &self.directory else {
             return Ok(());
@@ -249,7 +254,8 @@ impl Files {
                 if self.has_data_appeared() {
                     return Err(StartError::DataAppeared(path.clone()));
                 }
-                if identity.member.incarnation().0 > 1 && stale_store::read(path)?.is_none() {
+                let was_member = identity.member.incarnation().0 > 1;
+                if was_member && stale_store::read(path)?.is_none() {
                     tracing::warn!(
                         node = %identity.member.node(),
                         "this node was a member before, and has rejoined with the empty data \
@@ -282,10 +288,9 @@ struct ThisHost<'a> {
     files: &'a mut Files,
     connection: Connection,
     sockets: WaitingSockets<'a>,
-    keeps_waiting: &'a mut dyn FnMut() -> bool,
+    should_keep_waiting: &'a mut dyn FnMut() -> bool,
     is_stopping: bool,
     next_data_check: Instant,
-    /// The result of the previous data check.
     has_seen_data: bool,
 }
 
@@ -304,10 +309,11 @@ impl Transport for ThisHost<'_> {
                 .connection
                 .completions(timeout.min(POLL_INTERVAL))
                 .await?;
-            self.is_stopping = !(self.keeps_waiting)();
+            self.is_stopping = !(self.should_keep_waiting)();
 
             if self.now() >= self.next_data_check {
-                // Stop one check after data appears, to give a restore time to finish.
+                // If data has appeared, stop at the following check, to give a restore time to
+                // finish.
                 self.is_stopping |= self.has_seen_data;
                 self.has_seen_data = self.files.has_data_appeared();
                 self.next_data_check = self.now() + DATA_CHECK_INTERVAL;
@@ -325,10 +331,13 @@ impl Host for ThisHost<'_> {
     }
 
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
+        let (socket, from, packet) = self.sockets.take()?;
+
         // Don't tell `cluster init` that we have no data when we're about to restart with some.
-        self.sockets
-            .take()
-            .filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_data_appeared())
+        if socket != Socket::Peers && self.files.has_data_appeared() {
+            return None;
+        }
+        Some((socket, from, packet))
     }
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {

@@ -1,5 +1,3 @@
-//! Cluster initialization for applications.
-
 use std::time::Duration;
 
 use hovercraft_admin::operator::{self, OperatorError};

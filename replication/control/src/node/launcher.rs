@@ -1,5 +1,3 @@
-//! Starts a single run of a node.
-
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -38,8 +36,9 @@ pub(super) struct Launcher {
 }
 
 impl Launcher {
-    /// Validates the configuration once. Validation opens sockets, so repeating it on restarts
-    /// could mistake file descriptor exhaustion for an invalid configuration.
+    /// Validates the configuration and attaches the datapath, once for all runs. Validation opens
+    /// sockets, so on a restart it could mistake running out of file descriptors for an invalid
+    /// configuration.
     pub(super) fn new(
         config: &ClusterConfig,
         name: &str,
@@ -83,7 +82,7 @@ impl Launcher {
 
     /// Starts a run with a fresh service instance. Its sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
-        // Mirror any new fallible step in the dry run.
+        // Any fallible step added here must also be added to `dry_run`.
         let Self {
             config,
             entry,
@@ -126,6 +125,7 @@ impl Launcher {
             unidentified,
             parts,
         };
+        // A node that must wait for its identity does so on the network thread.
         let realtime = config.realtime;
         let run: Box<dyn FnOnce() -> Result<(), RunError> + Send> = match resumed {
             Some(startup) => {
@@ -167,11 +167,11 @@ fn serve_metrics(
     let lifecycle = Arc::clone(lifecycle);
     let outage = Box::new(move || {
         let reason = lifecycle.outage()?;
-        // Let `/livez` fail if the restart itself has stalled.
-        if !lifecycle.stalled_for().is_zero() {
-            return None;
-        }
-        Some(reason)
+
+        // `/livez` succeeds during a known outage, so don't report one once the restart has
+        // stalled.
+        let is_stalled = !lifecycle.stalled_for().is_zero();
+        if is_stalled { None } else { Some(reason) }
     });
     Ok(listener.serve(subject, Some(replica), config.client_options(), outage)?)
 }
@@ -179,16 +179,15 @@ fn serve_metrics(
 fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
     let lifecycle = Arc::clone(lifecycle);
     Box::new(move || {
-        let own = SupervisorCounters {
+        let counters = SupervisorCounters {
             restarts: lifecycle.restarts(),
         };
-        of_part("supervisor", own.iter())
+        of_part("supervisor", counters.iter())
             .chain(log_output::named_counters())
             .collect()
     })
 }
 
-/// A node whose event loop hasn't been built yet.
 struct Starting {
     unidentified: Unidentified,
     parts: Parts,
@@ -204,7 +203,7 @@ impl Starting {
             stopper,
             ..
         } = &mut self.parts;
-        let mut keeps_waiting = || {
+        let mut should_keep_waiting = || {
             // Keep publishing, or a watchdog would mistake the wait for a hang.
             publisher.publish(Role::Follower, None);
             publisher.explain(Unready::Waiting);
@@ -213,7 +212,7 @@ impl Starting {
 
         let startup = self
             .unidentified
-            .wait(config, endpoint, &mut keeps_waiting)?;
+            .wait(config, endpoint, &mut should_keep_waiting)?;
         startup.map(|startup| self.assemble(startup)).transpose()
     }
 

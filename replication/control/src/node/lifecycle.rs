@@ -1,5 +1,3 @@
-//! Node state that survives restarts.
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,8 +10,8 @@ use r2p2_udp::Clock;
 
 use super::error::NodeError;
 
-/// How long a restart may take before it counts as stalled. It reports no progress while reading
-/// the WAL and snapshot.
+/// How long a start may take before it counts as stalled. This is generous, because a node reports
+/// no progress while it reads its WAL and snapshot.
 const START_MAX: Duration = Duration::from_secs(600);
 
 /// State shared by the supervisor thread, the node's handles and the metrics server.
@@ -154,6 +152,7 @@ impl Lifecycle {
             Phase::Stopped(_) => return Duration::ZERO,
         };
 
+        // If the thread has made no progress since the last probe, that probe is still unanswered.
         let turns = self.roles.turns();
         let probe = match *oldest {
             Some(probe) if probe.turns == turns => probe,

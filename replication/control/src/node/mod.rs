@@ -6,9 +6,9 @@
 //! `hovercraft::Node` differ only in their [`OnFailure`].
 //!
 //! A durable node resumes from its directory in `data_dir`. A node without data waits until the
-//! group adds it or [`init`] creates a cluster, as does one whose store is stale or unloadable,
-//! after moving those files aside. An incompatible build never modifies any files. See
-//! docs/internals/protocol/restart.md.
+//! group adds it or [`init`] creates a cluster. If a node's store is stale or can't be loaded, it
+//! moves those files aside and waits in the same way. An incompatible build never modifies any
+//! files. See docs/internals/protocol/restart.md.
 
 mod dry_run;
 mod error;

@@ -2,7 +2,7 @@
 //! docs/internals/protocol/upgrades.md#rolling-upgrade.
 //!
 //! Checking the data means reading the WAL and snapshot twice, so a [`Stamp`] records the build
-//! that passed and lets ordinary restarts skip it. That's purely an optimization: the core checks
+//! that passed and lets ordinary restarts skip the check. Skipping is safe, because the core checks
 //! the stored versions on every start.
 
 use std::fs;
@@ -54,8 +54,8 @@ pub(super) fn check_data(
 
     match StoredState::of_node(config, node) {
         Ok(mut state) => state.check_start(config, node, service, versions),
-        // Startup reports damaged data itself, and doesn't need the temporary directory that this
-        // check does.
+        // Don't fail the start. Startup reports damaged data itself, and unlike this check it needs
+        // no temporary directory.
         Err(error) => {
             tracing::debug!(%node, %error, "cannot check the stored data before starting");
             Ok(service)

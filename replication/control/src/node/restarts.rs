@@ -1,5 +1,3 @@
-//! Decides whether and when to restart a failed node.
-
 use std::time::Duration;
 
 use hovercraft_config::{ClusterConfig, Durability};
@@ -8,7 +6,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_runtime::node::{RunError, StartError};
 use r2p2::Instant;
 
-/// Limits repair restarts within `REPAIRS_WITHIN`. A disk that corrupts data more often needs an
+/// Limits repair restarts within [`REPAIRS_WITHIN`]. A disk that corrupts data more often needs an
 /// operator.
 const REPAIRS_MAX: usize = 3;
 const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
@@ -18,7 +16,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The backoff resets after this long without a failure.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// How to handle a failure on which our systemd unit would restart the process.
+/// How to handle a failure that a later restart might fix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnFailure {
     /// Restart in process, with exponential backoff. Used by embedded nodes.
@@ -62,6 +60,7 @@ impl RestartPolicy {
         }
     }
 
+    /// Decides what to do after a run has failed with `error`.
     pub(super) fn after(&mut self, now: Instant, error: &RunError) -> Next {
         self.repairs.retain(|at| now.since(*at) < REPAIRS_WITHIN);
 

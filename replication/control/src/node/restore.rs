@@ -1,5 +1,3 @@
-//! Seeds a new node's data directory from a backup.
-
 use std::path::Path;
 
 use hovercraft_core::backup::RestoreRefusal;
@@ -113,14 +111,14 @@ pub fn restore(
         .ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
 
-    let first = config.first_membership();
+    let membership = config.first_membership();
     let store = store_config(safety);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
     let restored = hovercraft_storage::restore::restore(
         &path,
         (group, node),
-        &first,
+        &membership,
         backup,
         (&store, &tables),
     );

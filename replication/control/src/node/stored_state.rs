@@ -1,5 +1,3 @@
-//! Checks whether a service can load a node's data or a backup.
-
 use std::sync::Arc;
 use std::thread;
 
@@ -140,29 +138,29 @@ impl StoredState {
         TrialService(service): TrialService,
     ) -> Result<Arc<Descriptor>, String> {
         let versions = service.versions(name)?;
-        let own = Arc::clone(versions.own());
+        let own_version = Arc::clone(versions.own());
         if let Some(running) = &self.running {
             versions.check(running).map_err(|error| error.to_string())?;
         }
         DataIncompatibility::find(&versions, &self.stored).map_err(|error| error.to_string())?;
 
         let Some(source) = self.open().map_err(|error| error.to_string())? else {
-            return Ok(own);
+            return Ok(own_version);
         };
         let trial = || {
             let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
             source
                 .restore(&mut applier)
                 .map_err(|error| error.to_string())?;
-            applier.try_upgrade(&own).map_err(|error| {
+            applier.try_upgrade(&own_version).map_err(|error| {
                 format!(
                     "cannot migrate the state to version {}: {error}",
-                    own.version()
+                    own_version.version()
                 )
             })
         };
         on_service_stack(trial).map_err(|error| StartError::Thread(error).to_string())??;
-        Ok(own)
+        Ok(own_version)
     }
 
     /// Checks that `service` supports the stored versions and can load the state. Returns it in its
@@ -187,6 +185,7 @@ impl StoredState {
             .map_err(StartError::Restore)
     }
 
+    /// Opens the checkpoint or newest snapshot that the node would start from, if any.
     fn open(&mut self) -> Result<Option<Source>, StorageError> {
         if let Some(checkpoint) = &self.checkpoint {
             return Ok(Some(Source::Checkpoint(checkpoint.clone())));

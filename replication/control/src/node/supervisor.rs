@@ -1,5 +1,3 @@
-//! Keeps a node running until it's asked to stop or a restart can't help.
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -58,9 +56,9 @@ impl Supervisor {
             Launcher::new(config, name, factory, Arc::clone(&lifecycle)).map_err(failed)?;
 
         // Spawn the supervisor first, so that a node never runs unsupervised.
-        let (hand_over, handed_over) = mpsc::sync_channel(1);
+        let (handoff_tx, handoff_rx) = mpsc::sync_channel(1);
         let supervise = move || {
-            if let Ok((supervision, run)) = handed_over.recv() {
+            if let Ok((supervision, run)) = handoff_rx.recv() {
                 Supervision::run(supervision, run);
             }
         };
@@ -78,7 +76,7 @@ impl Supervisor {
             lifecycle: Arc::clone(&lifecycle),
             clock: Clock::new(),
         };
-        hand_over
+        handoff_tx
             .send((supervision, run))
             .expect("the supervisor thread waits for this");
 
@@ -137,8 +135,8 @@ impl Supervisor {
         self.lifecycle.outcome().is_none() && self.stalled_for() < HUNG_AFTER
     }
 
-    /// Wakes the network thread, and returns how long it has failed to respond to earlier calls. A
-    /// restart gets ten minutes before it counts.
+    /// Wakes the network thread, and returns how long it has left earlier wake-ups unanswered. A
+    /// starting node only counts as stalled after ten minutes.
     pub fn stalled_for(&self) -> Duration {
         self.lifecycle.stalled_for()
     }
@@ -187,7 +185,6 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// The supervisor thread's state.
 struct Supervision {
     launcher: Launcher,
     policy: RestartPolicy,
@@ -196,23 +193,26 @@ struct Supervision {
 }
 
 impl Supervision {
-    fn run(mut self, first: Run) {
-        let outcome = self.keep_running(first);
+    fn run(mut self, first_run: Run) {
+        let outcome = self.keep_running(first_run);
         self.attach_to_stopper();
         self.launcher.stop_metrics();
-        // Keep the factory alive until after this, because it may own the last handle.
+        // The factory must outlive this call. It may own the last handle, and dropping that waits
+        // for the node to be marked as stopped.
         self.lifecycle.set_stopped(outcome);
     }
 
-    fn keep_running(&mut self, first: Run) -> Result<(), NodeError> {
+    /// Waits for each run to end and restarts the node, until it stops cleanly or the policy gives
+    /// up.
+    fn keep_running(&mut self, first_run: Run) -> Result<(), NodeError> {
         let node = self.lifecycle.id();
-        let mut outcome = self.join(first);
+        let mut outcome = self.join(first_run);
         while let Err(cause) = outcome {
             let next = self.policy.after(self.clock.now(), &cause);
             let error = NodeError::new(node, cause);
             let delay = match next {
-                Next::Recover(what) => {
-                    tracing::warn!(%node, error = %format_args!("{error:#}"), "{what}");
+                Next::Recover(message) => {
+                    tracing::warn!(%node, error = %format_args!("{error:#}"), "{message}");
                     Duration::ZERO
                 }
                 Next::Retry(delay) if !self.lifecycle.stopper().is_requested() => {
@@ -262,12 +262,11 @@ impl Supervision {
         }
     }
 
-    /// Waits for `delay`, or until the node is asked to stop.
     fn pause(&self, delay: Duration) {
         self.attach_to_stopper();
-        let until = self.clock.now() + delay;
-        while !self.lifecycle.stopper().is_requested() && self.clock.now() < until {
-            thread::park_timeout(until.since(self.clock.now()));
+        let deadline = self.clock.now() + delay;
+        while !self.lifecycle.stopper().is_requested() && self.clock.now() < deadline {
+            thread::park_timeout(deadline.since(self.clock.now()));
         }
     }
 }

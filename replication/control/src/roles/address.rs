@@ -1,5 +1,3 @@
-//! A network role's addresses, which can change while it runs.
-
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::mpsc::SyncSender;
@@ -33,16 +31,17 @@ impl RoleAddress {
         }
     }
 
-    /// `address` and `listen` are the configuration keys to mention in errors.
+    /// Binds the role's socket. `address_key` and `listen_key` are the configuration keys to
+    /// mention in errors.
     pub(super) fn bind(
         &self,
-        address: &'static str,
-        listen: &'static str,
+        address_key: &'static str,
+        listen_key: &'static str,
     ) -> Result<UdpSocket, BindError> {
         let field = if self.listen.is_some() {
-            listen
+            listen_key
         } else {
-            address
+            address_key
         };
         bind(field, self.local())
     }
@@ -57,18 +56,18 @@ impl RoleAddress {
         }
     }
 
-    /// Spawns a thread that sends the current addresses to `role`, unless the socket is bound
-    /// directly to the advertised one.
+    /// Spawns a thread that keeps resolving the role's host name, and sends its current addresses
+    /// to `role`. Returns `None` if the socket is bound to the advertised address, which then can't
+    /// change.
     pub(super) fn track(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);
         }
 
-        let mut turns = (1..=LOOK_UP_EVERY).cycle();
+        let mut checks = (1..=LOOK_UP_EVERY).cycle();
         let update = move || {
-            if let Some(name) = &self.name
-                && turns.next() == Some(LOOK_UP_EVERY)
-            {
+            let is_look_up_due = checks.next() == Some(LOOK_UP_EVERY);
+            if is_look_up_due && let Some(name) = &self.name {
                 self.advertised = host::look_up(name).unwrap_or(self.advertised);
             }
 

@@ -121,10 +121,18 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let attachments = vec![Attachment::new(&group, &socket, Some(config.ttl))];
 
     let permits_plain = config.sessionless_clients;
-    let protector = move |keys: &Keys| keys.gateway(section.address, permits_plain);
+    let make_protector = move |keys: &Keys| keys.gateway(section.address, permits_plain);
     let options = options(config, 0);
     let run = |options| run_gateway(gateway, socket, options);
-    start(config, run, address, section.metrics, options, protector)?.keep_attached(attachments)
+    start(
+        config,
+        run,
+        address,
+        section.metrics,
+        options,
+        make_protector,
+    )?
+    .keep_attached(attachments)
 }
 
 /// Starts `config`'s router on a new thread.
@@ -143,13 +151,20 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 
     let advertised = section.address;
     let permits_plain = config.sessionless_clients;
-    let protector = move |keys: &Keys| keys.gateway(advertised, permits_plain);
+    let make_protector = move |keys: &Keys| keys.gateway(advertised, permits_plain);
     let options = RoleOptions {
         send_as_clients: !router.servers.is_empty(),
         ..options(config, 0)
     };
     let run = |options| run_router(router, socket, options);
-    start(config, run, address, section.metrics, options, protector)
+    start(
+        config,
+        run,
+        address,
+        section.metrics,
+        options,
+        make_protector,
+    )
 }
 
 /// Starts an aggregator for one or more groups on a new thread.
@@ -184,21 +199,21 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         group
             .configure_sender(&socket, config.ttl)
             .map_err(RoleStartError::PeerSender)?;
-        let member = group.join(first.aggregator.address)?;
+        let receiver = group.join(first.aggregator.address)?;
         attachments.extend([
             Attachment::new(&group, &socket, Some(config.ttl)),
-            Attachment::new(&group, &member, None),
+            Attachment::new(&group, &receiver, None),
         ]);
-        joined.push(member);
+        joined.push(receiver);
     }
 
     // Every socket receives on behalf of our own address, and replies go out through socket 0.
-    let own = SocketRole {
+    let socket_role = SocketRole {
         address: first.aggregator.address,
         answers: 0,
     };
-    let sockets = vec![own; joined.len() + 1];
-    let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
+    let sockets = vec![socket_role; joined.len() + 1];
+    let make_protector = move |keys: &Keys| keys.aggregator(sockets.clone());
 
     // We receive the nodes' internal messages, so their size limit applies.
     let datagram_max = configs
@@ -217,7 +232,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         address,
         first.aggregator.metrics,
         options,
-        protector,
+        make_protector,
     )?
     .keep_attached(attachments)
 }
@@ -227,8 +242,8 @@ fn aggregated_groups(
     first: &ClusterConfig,
     configs: &[ClusterConfig],
 ) -> Result<Vec<GroupConfig>, RoleStartError> {
-    // The metrics token is a stand-in for the roles' secret.
-    let secret =
+    // Equal metrics tokens imply equal keys, because the token is derived from the roles' secret.
+    let token_of =
         |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
     let first_multicast = configs.iter().find(|config| config.fan_out == FanOut::Auto);
 
@@ -252,7 +267,7 @@ fn aggregated_groups(
                 group: config.group,
             });
         }
-        if secret(config)? != secret(first)? {
+        if token_of(config)? != token_of(first)? {
             return Err(RoleStartError::DifferentKeys {
                 group: config.group,
             });
@@ -280,6 +295,8 @@ fn load_keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyErro
     Ok(keys)
 }
 
+/// Returns the options common to all roles. `datagram_max` can raise the default size limit, but
+/// not lower it.
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     let default = SocketOptions::default();
     RoleOptions {
@@ -295,15 +312,15 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     }
 }
 
-/// Starts a role with `run`, along with its helper threads. `protector` is called again whenever
-/// the key file is replaced.
+/// Starts a role with `run`, along with its helper threads. `make_protector` is called again
+/// whenever the key file is replaced.
 fn start(
     config: &ClusterConfig,
     run: impl FnOnce(RoleOptions) -> Result<RunningRole, shell::RoleStartError>,
     address: RoleAddress,
     metrics: Option<Address>,
     options: RoleOptions,
-    protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
+    make_protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = load_keys(config)?.unzip();
     let datapath = config
@@ -311,7 +328,7 @@ fn start(
         .map_err(shell::RoleStartError::from)?;
     let options = RoleOptions {
         datapath,
-        protector: keys.as_ref().map(&protector).transpose()?,
+        protector: keys.as_ref().map(&make_protector).transpose()?,
         ..options
     };
     let running = run(options)?;
@@ -319,8 +336,8 @@ fn start(
     let rekey = running.rekeyer();
     let reload_keys = |mut watch: KeyWatch| {
         Periodic::spawn("keys".to_owned(), move || {
-            if let Some((_, new)) = watch.reload_if_changed(&protector) {
-                rekey(new);
+            if let Some((_, protector)) = watch.reload_if_changed(&make_protector) {
+                rekey(protector);
             }
         })
     };
@@ -357,23 +374,23 @@ pub struct StartedRole {
 }
 
 impl StartedRole {
-    /// Spawns a thread that reattaches the multicast `sockets` when their interface changes.
+    /// Spawns a thread that reattaches the multicast `attachments` when their interface changes.
     fn keep_attached(
         mut self,
-        sockets: Vec<std::io::Result<Option<Attachment>>>,
+        attachments: Vec<std::io::Result<Option<Attachment>>>,
     ) -> Result<Self, RoleStartError> {
-        let mut sockets = sockets
+        let mut attachments = attachments
             .into_iter()
             .filter_map(Result::transpose)
             .collect::<Result<Vec<_>, _>>()
             .map_err(shell::RoleStartError::Thread)?;
-        if sockets.is_empty() {
+        if attachments.is_empty() {
             return Ok(self);
         }
 
         let thread = Periodic::spawn("interfaces".to_owned(), move || {
-            for socket in &mut sockets {
-                socket.renew();
+            for attachment in &mut attachments {
+                attachment.renew();
             }
         });
         self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);
