@@ -10,7 +10,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::membership::Membership;
 use crate::message::StateHash;
 
-/// Hashes kept per member. A replica that lags further is compared once it has caught up.
+/// A replica that lags by more hashes than this is only compared once it has caught up.
 const KEPT_MAX: usize = 16;
 
 /// Hashes of the replicated state at a log index.
@@ -31,15 +31,15 @@ pub struct StateDigest {
 }
 
 impl StateDigest {
-    /// Drops the state hash if other builds couldn't compare it.
+    /// Returns the hashes to report to peers, omitting the state hash if other builds couldn't
+    /// compare it.
     ///
     /// A build newer than the active version may hash equal states differently, and its new fields
-    /// may differ between replicas until activation. Table hashes are the same in all builds, so
-    /// they are kept, except before the first version is active, when each build has its own
-    /// tables.
+    /// may differ between replicas until activation. Table hashes, however, are the same in all
+    /// builds once any version is active.
     pub(crate) fn comparable(self, program: BuildInfo) -> StateHash {
-        let is_comparable =
-            self.version == program.version || self.is_of_tables && self.version > 0;
+        let is_build_active = self.version == program.version;
+        let is_comparable = is_build_active || (self.is_of_tables && self.version > 0);
         let state = if is_comparable { self.state } else { None };
         StateHash {
             index: self.index,
@@ -55,7 +55,6 @@ impl StateDigest {
 pub(crate) enum Verdict {
     /// A quorum agrees with this replica. `state` is `None` if only the reply hash was confirmed.
     Confirmed(StateHash),
-    /// A quorum agrees on a different hash.
     Diverged,
     /// The hashes differ, and none has a quorum yet.
     Disputed,
@@ -66,15 +65,15 @@ pub(crate) enum Verdict {
 pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl StateDigests {
-    /// Replaces any hashes at the same or a later index, because a restarted member replays
-    /// entries.
+    /// Records a member's hash. Discards any at the same or a later index, because a restarted
+    /// member replays entries.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
-        let kept = self.0.entry(member).or_default();
-        kept.retain(|earlier| earlier.index < hash.index);
-        if kept.len() == KEPT_MAX {
-            kept.pop_front();
+        let history = self.0.entry(member).or_default();
+        history.retain(|earlier| earlier.index < hash.index);
+        if history.len() == KEPT_MAX {
+            history.pop_front();
         }
-        kept.push_back(hash);
+        history.push_back(hash);
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(MemberId) -> bool) {
@@ -89,8 +88,10 @@ impl StateDigests {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
-    /// Returns the newest index, at or after `from`, at which a quorum agrees with or against `me`.
-    /// Failing that, returns the oldest disputed index.
+    /// Compares our hashes since index `from` with those of the other voters.
+    ///
+    /// Returns the verdict for the newest index that a quorum has decided, or else the oldest
+    /// dispute.
     pub(crate) fn verdict(
         &self,
         me: MemberId,
@@ -99,62 +100,63 @@ impl StateDigests {
     ) -> Option<(LogIndex, Verdict)> {
         let newest_first = self.0.get(&me)?.iter().rev();
         let mut dispute = None;
-        for own in newest_first.take_while(|own| own.index >= from) {
-            let vote = |part: &dyn Fn(&StateHash) -> _| self.vote(own, part, members);
-            let replies = vote(&|hash| Some(hash.replies));
-            let state = vote(&|hash| hash.comparable_state(own));
-            let verdict = match (replies, state) {
+        for ours in newest_first.take_while(|ours| ours.index >= from) {
+            let vote_on = |select: &dyn Fn(&StateHash) -> _| self.vote(ours, select, members);
+            let replies_vote = vote_on(&|hash| Some(hash.replies));
+            let state_vote = vote_on(&|hash| hash.comparable_state(ours));
+
+            let verdict = match (replies_vote, state_vote) {
                 (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
-                (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
+                (Vote::Won, Vote::Won) => Verdict::Confirmed(*ours),
                 (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash {
                     state: None,
-                    ..*own
+                    ..*ours
                 }),
                 (Vote::Split, _) | (_, Vote::Split) => {
-                    dispute = Some((own.index, Verdict::Disputed));
+                    dispute = Some((ours.index, Verdict::Disputed));
                     continue;
                 }
                 (Vote::Open, _) => continue,
             };
 
             let agrees = |member| {
-                self.at(member, own.index)
-                    .is_some_and(|hash| hash.replies == own.replies)
+                self.at(member, ours.index)
+                    .is_some_and(|hash| hash.replies == ours.replies)
             };
             verify!(
                 verdict == Verdict::Diverged || members.is_quorum(agrees),
                 "a quorum has each confirmed hash"
             );
-            return Some((own.index, verdict));
+            return Some((ours.index, verdict));
         }
 
         dispute
     }
 
-    /// Polls the voters on the hash that `part` selects. Those that haven't reported it abstain.
+    /// Polls the voters on the hash that `select` picks. Voters that haven't reported it abstain.
     fn vote(
         &self,
-        own: &StateHash,
-        part: &dyn Fn(&StateHash) -> Option<u64>,
+        ours: &StateHash,
+        select: &dyn Fn(&StateHash) -> Option<u64>,
         members: &Membership,
     ) -> Vote {
-        let Some(mine) = part(own) else {
+        let Some(our_hash) = select(ours) else {
             return Vote::Open;
         };
-        let part_of = |member| self.at(member, own.index).and_then(part);
-        let has_quorum = |hash| members.is_quorum(|member| part_of(member) == Some(hash));
-        if has_quorum(mine) {
+        let hash_of = |member| self.at(member, ours.index).and_then(select);
+        let has_quorum = |hash| members.is_quorum(|member| hash_of(member) == Some(hash));
+        if has_quorum(our_hash) {
             return Vote::Won;
         }
 
-        let mut others = members
+        let mut dissenting = members
             .voters()
-            .filter_map(part_of)
-            .filter(|hash| *hash != mine)
+            .filter_map(hash_of)
+            .filter(|hash| *hash != our_hash)
             .peekable();
-        if others.peek().is_none() {
+        if dissenting.peek().is_none() {
             Vote::Open
-        } else if others.any(has_quorum) || mutated!(MinorityConvicts) {
+        } else if dissenting.any(has_quorum) || mutated!(MinorityConvicts) {
             Vote::Lost
         } else {
             Vote::Split
@@ -164,41 +166,44 @@ impl StateDigests {
     /// If an upgrade could explain a mismatch at `index`, returns a disagreeing member and its
     /// build.
     ///
-    /// It could if a quorum disagrees and runs another build, or if everyone who disagrees does.
+    /// That is the case if a quorum disagrees and runs another build, or if every member that
+    /// disagrees runs another build.
     pub(crate) fn other_build(
         &self,
         me: MemberId,
         index: LogIndex,
         members: &Membership,
     ) -> Option<(MemberId, BuildInfo)> {
-        let own = self.at(me, index)?;
-        let rival = |member| {
+        let ours = self.at(me, index)?;
+        let build_if_disagrees = |member| {
             self.at(member, index)
-                .filter(|hash| hash.contradicts(own))
+                .filter(|hash| hash.contradicts(ours))
                 .map(|hash| hash.program)
         };
-        let is_other = |member| rival(member).is_some_and(|program| program != own.program);
+        let disagrees_on_other_build =
+            |member| build_if_disagrees(member).is_some_and(|build| build != ours.program);
+        let disagrees_on_our_build =
+            |member: &MemberId| build_if_disagrees(*member) == Some(ours.program);
 
-        let is_explained = members.is_quorum(is_other)
-            || self
-                .0
-                .keys()
-                .all(|member| rival(*member) != Some(own.program));
-        if !is_explained {
+        if !members.is_quorum(disagrees_on_other_build) && self.0.keys().any(disagrees_on_our_build)
+        {
             return None;
         }
 
-        let other = *self.0.keys().find(|member| is_other(**member))?;
-        Some((other, rival(other)?))
+        let member = *self
+            .0
+            .keys()
+            .find(|member| disagrees_on_other_build(**member))?;
+        Some((member, build_if_disagrees(member)?))
     }
 
     /// Returns the newest index that both members have reported, if their hashes differ there.
     pub(crate) fn newest_difference(&self, a: MemberId, b: MemberId) -> Option<LogIndex> {
         let mut newest_first = self.0.get(&a)?.iter().rev();
-        let (first, second) =
+        let (hash_a, hash_b) =
             newest_first.find_map(|hash| Some((hash, self.at(b, hash.index)?)))?;
-        if first.contradicts(second) {
-            Some(first.index)
+        if hash_a.contradicts(hash_b) {
+            Some(hash_a.index)
         } else {
             None
         }
@@ -207,9 +212,7 @@ impl StateDigests {
 
 #[derive(Clone, Copy)]
 enum Vote {
-    /// A quorum agrees with this replica.
     Won,
-    /// A quorum agrees on a different hash.
     Lost,
     /// No hash has a quorum, and at least one voter disagrees.
     Split,

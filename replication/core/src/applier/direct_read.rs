@@ -27,7 +27,7 @@ pub struct DirectRead {
 }
 
 impl DirectRead {
-    /// Whether a timer or session expiry was `due` before the read.
+    /// Whether the timer or session expiry at `due` must be processed before this read.
     pub(super) fn misses_deadline(&self, due: Instant) -> bool {
         self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesTimer)
     }

@@ -1,5 +1,3 @@
-//! Service panics, as reported by the applier.
-
 use std::fmt;
 
 use r2p2::{Address, Digest};
@@ -13,7 +11,7 @@ use crate::table::UNREADABLE;
 
 /// The service panicked while applying an entry.
 ///
-/// Every replica would do the same, unless the cause is `stop_node` or a failed disk read.
+/// Every replica panics on the same entry, unless the cause is `stop_node` or a failed disk read.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub struct ApplyPanic {
     /// Index of the entry.
@@ -95,7 +93,6 @@ impl Halt {
     }
 }
 
-/// Request bytes quoted in the error message.
 const BODY_START_MAX: usize = 64;
 
 impl ApplyPanic {
@@ -115,22 +112,20 @@ impl ApplyPanic {
         let Committed {
             index, entry, body, ..
         } = operation;
-        let (body, message) = match cause {
-            Cause::Write => (&body[..body.len().min(BODY_START_MAX)], message),
-            Cause::Timer => (&[][..], message + " (when it handled a timer)"),
-            Cause::SessionStart => (&[][..], message + " (when it handled a new session)"),
-            Cause::SessionEnd => (&[][..], message + " (when it handled the end of a session)"),
-            Cause::Upgrade => (
-                &[][..],
-                message + " (when it changed its state for the new version)",
-            ),
+        let (context, quoted_body) = match cause {
+            Cause::Write => ("", &body[..body.len().min(BODY_START_MAX)]),
+            Cause::Timer => (" (when it handled a timer)", &[][..]),
+            Cause::SessionStart => (" (when it handled a new session)", &[][..]),
+            Cause::SessionEnd => (" (when it handled the end of a session)", &[][..]),
+            Cause::Upgrade => (" (when it changed its state for the new version)", &[][..]),
         };
+        let message = message + context;
 
         Self {
             index: *index,
             identity: entry.request.identity,
             client: entry.request.client,
-            body_start: body.into(),
+            body_start: quoted_body.into(),
             message: message.into(),
             is_upgrade: cause == Cause::Upgrade,
         }

@@ -8,8 +8,8 @@ use crate::panics::catch;
 use crate::service::Machine;
 use crate::service::table::scope;
 
-/// Hashes a typed service's state in its active version's layout, or returns `None` if it can't be
-/// serialized. Table rows are hashed separately.
+/// Hashes a typed service's state, except for table rows, in the active version's layout. Returns
+/// `None` if serialization fails.
 ///
 /// Stored hashes and other releases depend on this value, so it must never change.
 pub(super) fn fingerprint(service: &dyn Machine) -> Option<u64> {
@@ -18,8 +18,8 @@ pub(super) fn fingerprint(service: &dyn Machine) -> Option<u64> {
     Some(mix(&histogram.0))
 }
 
-/// Ignores byte order, because each process serializes a `HashMap` or `HashSet` differently and
-/// serde doesn't distinguish a `HashSet` from a `Vec`.
+/// Counts bytes regardless of their order, because each process serializes a `HashMap` or `HashSet`
+/// differently, and serde can't tell a `HashSet` from a `Vec`.
 struct ByteHistogram([u64; 256]);
 
 impl Write for ByteHistogram {

@@ -60,7 +60,6 @@ pub struct Frozen {
     origin: Origin,
 }
 
-/// The state of the table store when a [`Frozen`] was taken.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     /// See [`ApplyReport::table_growth`](super::ApplyReport::table_growth).
@@ -72,9 +71,7 @@ pub(super) struct Origin {
 /// Everything in a snapshot before the service's state.
 pub(super) struct Head {
     pub(super) sections: Sections,
-    /// Hash of the whole state, if the service provides one.
     pub(super) hash: Option<u64>,
-    /// Service version of the build that computed `hash`.
     pub(super) program: u32,
 }
 
@@ -88,7 +85,6 @@ pub(super) struct Sections {
     pub(super) clock: AgreedClock,
     pub(super) timers: Timers,
     pub(super) unacknowledged: Unacknowledged,
-    /// Running sum of the hashes of all write replies and events.
     pub(super) replies_hash: u64,
 }
 
@@ -112,8 +108,7 @@ impl Frozen {
     /// Writes a checkpoint to `store`, blocking until it is synced, and frees the saved table
     /// changes.
     ///
-    /// # Errors
-    /// Errors are fatal. A full disk or a serialization failure is reported in the event instead.
+    /// A full disk or a serialization failure is reported in the event. All errors are fatal.
     pub fn save(
         self,
         store: &Store,
@@ -127,7 +122,7 @@ impl Frozen {
         }
     }
 
-    /// Writes everything but the tables, which it returns.
+    /// Writes everything but the tables, and returns the tables.
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
 
@@ -136,22 +131,23 @@ impl Frozen {
             self.service
                 .and_then(|view| catch(|| view.write(&mut blocks)))
         };
-        let (written, late) = if self.tables.is_empty() {
+        let (result, late_tables) = if self.tables.is_empty() {
             (write(), Vec::new())
         } else {
             scope::collect(write)
         };
 
-        written.unwrap_or_else(|panic| {
+        result.unwrap_or_else(|panic| {
             Err(io::Error::other(format!("the service panicked: {panic}")))
         })?;
-        if !late.is_empty() {
+        if !late_tables.is_empty() {
             return Err(io::Error::other(
                 "tables were encoded after `view` returned; encode all of them inside `view`",
             ));
         }
 
-        blocks.finish().map(|()| self.tables)
+        blocks.finish()?;
+        Ok(self.tables)
     }
 
     /// Index of the last applied entry.
@@ -202,9 +198,10 @@ impl Head {
         ];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
 
+        // The numbering is omitted if the reader can derive it from the applied index.
         let numbers = sections.numbering.to_numbers(&sections.tokens);
-        let plain = Numbering::plain(sections.applied, sections.settings.timeline);
-        if numbers != plain.to_numbers(&PartitionTokens::default()) {
+        let derived = Numbering::plain(sections.applied, sections.settings.timeline);
+        if numbers != derived.to_numbers(&PartitionTokens::default()) {
             write_section(to, SECTION_NUMBERING, |to| {
                 write_u64s(to, numbers.iter().copied())
             })?;
@@ -212,7 +209,7 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Reads the rest of the head, after `version`. Safe to call on arbitrary bytes.
+    /// Decodes the head that follows the format `version`. Safe to call on arbitrary bytes.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
@@ -254,11 +251,12 @@ impl Head {
         let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
         let program = u32::from_be_bytes(array(&mut hashes)?);
         let complement = u32::from_be_bytes(array(&mut hashes)?);
-        // Corruption here must not silently disable the state hash check.
+        // A corrupt version would silently disable the state hash check.
         if program != !complement {
             return Err(damaged("the build's service version cannot be read"));
         }
 
+        // The numbering section is optional.
         let mut numbering = Numbering::plain(applied, settings.timeline);
         let mut tokens = PartitionTokens::default();
         let mut kind = u16::from_be_bytes(array(from)?);
@@ -296,7 +294,6 @@ impl Head {
 }
 
 impl Sections {
-    /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
         Self {
             applied: 0,
@@ -326,7 +323,7 @@ impl Sections {
                 timers.len() as u64,
             ],
         )?;
-        write_u64s(to, timers.iter().flat_map(|(at, id)| [at.as_nanos(), id]))?;
+        write_u64s(to, timers.iter().flat_map(|(due, id)| [due.as_nanos(), id]))?;
         unacknowledged.write(to)
     }
 }
@@ -346,7 +343,8 @@ pub(super) fn read_tables(
     }
 }
 
-/// Restores `service` from `tables` and the last part of a snapshot.
+/// Restores `service` from `tables` and the last part of a snapshot, which it must consume
+/// entirely.
 pub(super) fn read_service(
     (tables, from): (Vec<ByteTable>, &mut dyn Read),
     service: &mut dyn Machine,
@@ -380,7 +378,8 @@ fn damaged(reason: &'static str) -> RestoreError {
     SnapshotError::Damaged(reason).into()
 }
 
-/// Calls `write` twice, first to measure the section, because buffering would double its memory.
+/// Writes a section. Calls `write` twice, first to measure the length, because buffering would
+/// double the memory use.
 fn write_section(
     to: &mut dyn Write,
     kind: u16,
@@ -415,10 +414,10 @@ fn read_pending(
 
     let mut timers = Timers::default();
     for _ in 0..from.u64()? {
-        let at = Instant::from_nanos(from.u64()?);
+        let due = Instant::from_nanos(from.u64()?);
         let id = from.u64()?;
         timers
-            .set(id, at)
+            .set(id, due)
             .map_err(|_| SnapshotError::Damaged("there are too many timers"))?;
     }
 
@@ -434,7 +433,6 @@ fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError>
     read_exactly(from, len)
 }
 
-/// Like [`read_section`], but decodes the section without buffering it.
 fn stream_section<T>(
     from: &mut dyn Read,
     kind: u16,

@@ -1,6 +1,3 @@
-//! Tracks service panics, failed restores and skipped entries
-//! (docs/internals/protocol/divergence.md#panics).
-
 use super::Halt;
 use crate::id::LogIndex;
 use crate::log::settings::Skip;
@@ -8,7 +5,7 @@ use crate::log::settings::Skip;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     condition: Condition,
-    /// The entry an operator last chose to skip `parts` of, or 0.
+    /// The entry that an operator last chose to skip, or 0.
     skipped: LogIndex,
     parts: Skip,
 }
@@ -17,9 +14,7 @@ pub(super) struct Health {
 enum Condition {
     #[default]
     Healthy,
-    /// The service panicked. Work is ignored until a reset or restore.
     Halted(Halt),
-    /// A restore failed midway, so the node must stop.
     Broken,
 }
 
@@ -70,9 +65,9 @@ impl Health {
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let is_next = self.halt().is_none_or(|halt| halt.index == applied + 1);
+        let is_at_next_entry = self.halt().is_none_or(|halt| halt.index == applied + 1);
         invariant!(
-            is_next,
+            is_at_next_entry,
             "a service halts at the entry after the applied one"
         );
         Ok(())

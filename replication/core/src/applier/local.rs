@@ -123,6 +123,7 @@ impl LocalReply {
         }
     }
 
+    /// Collects the service's metrics, turning a panic or an invalid metric into an error.
     pub(super) fn of_metrics(
         id: LocalReadId,
         service: &dyn Machine,

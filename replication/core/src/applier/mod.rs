@@ -1,6 +1,7 @@
 //! Applies committed entries to the session table and the service, and replies to clients.
 //!
-//! This file holds the control flow of [`Applier`]. Its state is split into five parts:
+//! This file holds the control flow of [`Applier`]
+//! (docs/internals/protocol/normal-case.md#apply-and-reply). Its state has five parts:
 //!
 //! | Part | Owns | In snapshots |
 //! |---|---|---|
@@ -12,8 +13,6 @@
 //!
 //! An entry's effect on `Replicated` depends only on the entry and on `Replicated` itself. The
 //! choice of replier only affects which packets are sent.
-//!
-//! See docs/internals/protocol/normal-case.md#apply-and-reply.
 
 mod config;
 pub(crate) mod digests;
@@ -115,19 +114,14 @@ pub struct Applier {
     local_replies: Vec<LocalReply>,
     executed_reads: Option<ExecutedReads>,
     counters: ApplierCounters,
-    /// Where the tables of a restored snapshot go.
     tables: Destination,
     is_cold: bool,
-    /// Whether the last digest found a [premature row](Self::premature_pair), so that the error is
-    /// logged only once.
     has_premature_row: bool,
     table_growth: u64,
     meter: Meter,
-    /// See [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
 }
 
-/// State shared by all operations of a request entry.
 struct Shared {
     is_replier: bool,
     /// `None` if the request is sessionless or its session isn't open.
@@ -177,7 +171,11 @@ impl Applier {
 
     /// Whether the service's state currently contains a table.
     pub fn has_tables(&self) -> bool {
-        catch(|| !scope::collect(|| self.service().view()).1.is_empty()).unwrap_or(false)
+        catch(|| {
+            let (_, tables) = scope::collect(|| self.service().view());
+            !tables.is_empty()
+        })
+        .unwrap_or(false)
     }
 
     /// Discards table rows on restore, so that checking whether a snapshot loads needs little
@@ -202,9 +200,9 @@ impl Applier {
     /// Executes one work item and returns its effect, or for a bundle that of the last operation.
     ///
     /// # Errors
-    /// If the service panics while applying an entry. The entry is not considered applied, and the
-    /// operation gets no reply. Since the service's state is then unspecified, the applier ignores
-    /// all work until it is reset or restored (docs/internals/protocol/divergence.md#panics).
+    /// If the service panics while applying an entry, which then gets no reply and doesn't count as
+    /// applied. The applier ignores all work until it is reset or restored
+    /// (docs/internals/protocol/divergence.md#panics).
     ///
     /// # Panics
     /// - If an entry is out of order or is missing its body.
@@ -229,13 +227,13 @@ impl Applier {
 
         Ok(match work {
             Work::Apply(mut committed) => {
-                let mut last = Effect::Halted;
+                let mut last_effect = Effect::Halted;
                 let mut record_effect = |_: &mut Self, _: &Committed, effect| {
-                    last = effect;
+                    last_effect = effect;
                     true
                 };
                 while !self.apply(&mut committed, send, &mut record_effect)? {}
-                last
+                last_effect
             }
             Work::Query(ref read) => {
                 self.reply_writer.set_timing(work.timing());
@@ -262,7 +260,8 @@ impl Applier {
                 sack,
             } => {
                 let deliver: &mut replicated::Deliver<'_> = &mut |message, to| {
-                    if message.number == 0 {
+                    let is_probe = message.number == 0;
+                    if is_probe {
                         self.counters.message_probes_sent += 1;
                     } else {
                         self.counters.messages_retransmitted += 1;
@@ -360,10 +359,10 @@ impl Applier {
             return Ok(true);
         }
 
-        let translated = self.reply_writer.translation(committed.index);
-        let next = self.execute(committed, translated, None, send, should_continue)?;
-        committed.part.position = next.unwrap_or(committed.part.position);
-        Ok(next.is_none())
+        let nat_address = self.reply_writer.translation(committed.index);
+        let resume_at = self.execute(committed, nat_address, None, send, should_continue)?;
+        committed.part.position = resume_at.unwrap_or(committed.part.position);
+        Ok(resume_at.is_none())
     }
 
     /// Sends buffered replies, and feedback for gateways and routers.
@@ -376,10 +375,8 @@ impl Applier {
 
     /// Lets the service [begin](crate::StateMachine::begin) the first `upcoming` requests early.
     ///
-    /// The caller must then pass exactly that work to [`handle`](Self::handle), in order. This is a
-    /// no-op while earlier requests are in flight.
-    ///
-    /// Calling it is optional, and costs one comparison if the service doesn't pipeline.
+    /// This is optional, and does nothing while earlier requests are in flight. The caller must
+    /// then pass exactly that work to [`handle`](Self::handle), in order.
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_healthy() {
@@ -400,12 +397,13 @@ impl Applier {
     /// How long replies may stay buffered after executing `work`; see [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// Batches replies even though every operation waits for the disk. Otherwise clients would
-        /// send their next requests one by one, each costing its own sync and datagrams.
-        const WHILE_COLD: Duration = Duration::from_millis(2);
+        // While the tables are cold, replies are batched even though every operation waits for the
+        // disk. Otherwise clients would send their next requests one by one, each costing its own
+        // sync and datagrams.
+        const COLD_SLICE: Duration = Duration::from_millis(2);
 
         if self.is_cold {
-            WHILE_COLD
+            COLD_SLICE
         } else {
             work.slice()
         }
@@ -422,11 +420,11 @@ impl Applier {
         for work in upcoming {
             match work {
                 Work::Apply(committed) if committed.entry.kind == EntryKind::Request => {
-                    let runs_here = |operation: &Committed| {
+                    let is_executed_here = |operation: &Committed| {
                         !operation.entry.read_only
-                            || operation.entry.replier == self.me && !operation.replayed
+                            || (operation.entry.replier == self.me && !operation.replayed)
                     };
-                    for operation in committed.split().filter(runs_here) {
+                    for operation in committed.split().filter(is_executed_here) {
                         _ = catch(|| self.service().prefetch(&operation.body));
                     }
                 }
@@ -444,12 +442,11 @@ impl Applier {
 
     /// Executes the next entry. Returns the position to resume at, or `None` if it is complete.
     ///
-    /// `translated` is the client's address as seen from this node, if NAT makes it differ from the
-    /// entry's. `started` is set if the scheduler has already run the entry's only operation.
+    /// `started` is set if the scheduler has already run the entry's only operation.
     fn execute(
         &mut self,
         committed: &Committed,
-        translated: Option<Address>,
+        nat_address: Option<Address>,
         started: Option<Started>,
         send: &mut Transmit<'_>,
         should_continue: &mut ShouldContinue<'_>,
@@ -471,30 +468,36 @@ impl Applier {
         }
 
         let is_replier = entry.replier == self.me && !replayed;
-        let growth = scope::growth();
+        let growth_before = scope::growth();
         let _metered = self.meter.enter();
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
-        let stated = entry.request.client;
+        let logged_address = entry.request.client;
         self.reply_writer
-            .set_detour(translated.map(|seen| Detour { stated, seen }));
+            .set_detour(nat_address.map(|nat_address| Detour {
+                logged_address,
+                nat_address,
+            }));
 
         let time = self.replicated.begin_entry(index, entry.time);
-        let turn = Turn {
+        let entry_context = Turn {
             index,
             time,
             is_skipped: self.health.skips_callbacks(index),
         };
 
-        let executed = if entry.kind == EntryKind::Request {
+        let result = if entry.kind == EntryKind::Request {
+            // If a bundle is being resumed, its callbacks have already run.
             let callbacks = if part.position == 0 {
-                self.replicated.run_callbacks(turn, &mut self.counters)
+                self.replicated
+                    .run_callbacks(entry_context, &mut self.counters)
             } else {
                 Ok(())
             };
             match callbacks {
                 Ok(()) => {
+                    // The operation number is filled in later, for each operation.
                     let context =
                         self.replicated
                             .context(0, time, self.sessions().caller(&entry.request));
@@ -508,7 +511,7 @@ impl Applier {
                 Err(panic) => Err(self.halt_at(committed, panic)),
             }
         } else {
-            match self.execute_other(turn, is_replier, committed, send) {
+            match self.execute_other(entry_context, is_replier, committed, send) {
                 Ok(effect) => {
                     self.finish_operation(is_replier, committed, effect, send);
                     should_continue(self, committed, effect);
@@ -519,10 +522,12 @@ impl Applier {
         };
 
         self.reply_writer.set_detour(None);
-        self.table_growth += scope::growth() - growth;
-        executed
+        self.table_growth += scope::growth() - growth_before;
+        result
     }
 
+    /// Executes a request entry's operations. If it has to pause, returns the position to resume
+    /// at.
     #[inline(never)]
     fn execute_operations(
         &mut self,
@@ -550,12 +555,13 @@ impl Applier {
                     self.decline(admission, &shared, operation, send)
                 }
             };
+
             self.finish_operation(shared.is_replier, operation, effect, send);
-            let pauses = !should_continue(self, operation, effect);
+            let should_pause = !should_continue(self, operation, effect);
             if operation.part.is_last || committed.entry.request.bundling == Bundling::Member {
                 return Ok(None);
             }
-            if pauses || self.pipeline.wants_requests(self.replicated.number()) {
+            if should_pause || self.pipeline.wants_requests(self.replicated.number()) {
                 return Ok(Some(operation.part.position + 1));
             }
         }
@@ -567,7 +573,7 @@ impl Applier {
     fn finish_operation(
         &mut self,
         is_replier: bool,
-        done: &Committed,
+        operation: &Committed,
         effect: Effect,
         send: &mut Transmit<'_>,
     ) {
@@ -576,13 +582,13 @@ impl Applier {
                 &mut |message, to| self.reply_writer.send_message(message, to, send);
             let deliver = if is_replier { Some(deliver) } else { None };
             self.replicated
-                .post(done.index, &mut self.counters, deliver);
+                .post(operation.index, &mut self.counters, deliver);
         }
 
-        if is_replier && done.entry.is_request() && !mutated!(FeedbackForgotten) {
-            self.reply_writer.finished(&done.entry.request);
+        if is_replier && operation.entry.is_request() && !mutated!(FeedbackForgotten) {
+            self.reply_writer.finished(&operation.entry.request);
         }
-        self.replicated.end_part(done.part);
+        self.replicated.end_part(operation.part);
         self.count(effect);
     }
 
@@ -597,26 +603,30 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes any entry other than a service request, after running the pending callbacks.
     #[inline(never)]
     fn execute_other(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         is_replier: bool,
         Committed { entry, body, .. }: &Committed,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
         if entry.kind == EntryKind::Settings {
-            return self.change_settings(turn, body);
+            return self.change_settings(entry_context, body);
         }
 
-        self.replicated.run_callbacks(turn, &mut self.counters)?;
+        self.replicated
+            .run_callbacks(entry_context, &mut self.counters)?;
         Ok(match entry.kind {
             EntryKind::Request | EntryKind::Settings => {
                 unreachable!("requests and settings are handled earlier")
             }
-            EntryKind::SessionOpen => self.open_session(turn, is_replier, entry, body, send)?,
-            EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
+            EntryKind::SessionOpen => {
+                self.open_session(entry_context, is_replier, entry, body, send)?
+            }
+            EntryKind::Tick => {
+                self.update_clock_and_sessions(entry_context, is_replier, body, send)?
+            }
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
                 let epoch = Membership::parse(body).map_or(0, |membership| membership.epoch);
@@ -627,16 +637,20 @@ impl Applier {
     }
 
     #[cold]
-    fn change_settings(&mut self, turn: Turn, body: &[u8]) -> Result<Effect, Panic> {
+    fn change_settings(&mut self, entry_context: Turn, body: &[u8]) -> Result<Effect, Panic> {
         let settings = Settings::parse(body).expect("the node core has parsed the settings");
-        self.replicated.prepare_for_settings(turn.index, &settings);
-        self.replicated.run_callbacks(turn, &mut self.counters)?;
+        self.replicated
+            .prepare_for_settings(entry_context.index, &settings);
+        self.replicated
+            .run_callbacks(entry_context, &mut self.counters)?;
 
         let previous = Arc::clone(&self.settings().service);
-        self.replicated.change_settings(turn.index, settings)?;
+        self.replicated
+            .change_settings(entry_context.index, settings)?;
         self.reply_writer.apply_settings(self.replicated.settings());
-        self.replicated.recheck_sessions(turn, &previous)?;
-        self.replicated.close_sessions(turn, &mut self.counters)?;
+        self.replicated.recheck_sessions(entry_context, &previous)?;
+        self.replicated
+            .close_sessions(entry_context, &mut self.counters)?;
         Ok(Effect::Settings)
     }
 
@@ -663,9 +677,9 @@ impl Applier {
                 self.counters.writes_forbidden += 1;
                 let compatibility = request
                     .session
-                    .map(|session| self.sessions().compatibility(session.client));
-                let reason =
-                    refusal::of_reader(compatibility.unwrap_or_default(), &self.settings().service);
+                    .map(|session| self.sessions().compatibility(session.client))
+                    .unwrap_or_default();
+                let reason = refusal::of_reader(compatibility, &self.settings().service);
                 self.refuse(shared, operation, &reason, send)
             }
             Admission::Refuse => {
@@ -699,8 +713,8 @@ impl Applier {
         }
     }
 
-    /// Refuses a request that its session has admitted. The refusal is cached as the reply, so a
-    /// retransmission is refused too, even if `reason` no longer applies.
+    /// Refuses an admitted request. The refusal is cached, so a retransmission is refused too, even
+    /// if `reason` no longer applies.
     fn refuse(
         &mut self,
         shared: &Shared,
@@ -723,8 +737,8 @@ impl Applier {
         Effect::Refused
     }
 
-    /// Refuses a write that exceeds the quota, unless its idempotency key shows that it already
-    /// ran. Reporting "not executed" would be wrong then, so the original reply is repeated.
+    /// Refuses a write that exceeds the quota. If its idempotency key shows that it already ran,
+    /// repeats the original reply instead.
     fn refuse_over_quota(
         &mut self,
         shared: &Shared,
@@ -781,7 +795,7 @@ impl Applier {
         }
 
         context.index = self.replicated.number() + 1;
-        // A job has already replied, when it completed.
+        // If a worker ran the request, the reply was sent when its job completed.
         let should_reply = *is_replier && started.is_none();
         let mut effect = if entry.read_only {
             Effect::Queried
@@ -830,7 +844,7 @@ impl Applier {
     /// Incompatible clients get a session too, because that is where refusals are cached.
     fn open_session(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         is_replier: bool,
         entry: &Entry,
         client_hello: &[u8],
@@ -839,10 +853,11 @@ impl Applier {
         let (compatibility, difference) = Compatibility::of(client_hello, &self.settings().service);
         let client = self
             .replicated
-            .open_session(turn.index, entry, compatibility);
+            .open_session(entry_context.index, entry, compatibility);
         if !compatibility.is_compatible() {
             self.counters.sessions_of_other_services += 1;
         }
+
         if is_replier && let Some(nonce) = entry.request.session {
             let request = RequestHead {
                 session: Some(Session { client, ..nonce }),
@@ -867,15 +882,16 @@ impl Applier {
             );
         }
 
-        self.replicated.close_sessions(turn, &mut self.counters)?;
-        self.replicated.announce_session(turn, client)?;
+        self.replicated
+            .close_sessions(entry_context, &mut self.counters)?;
+        self.replicated.announce_session(entry_context, client)?;
         Ok(Effect::SessionOpened)
     }
 
     /// Applies a tick entry's clock correction and session updates, such as keep-alives.
     fn update_clock_and_sessions(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         is_replier: bool,
         body: &Bytes,
         send: &mut Transmit<'_>,
@@ -883,11 +899,11 @@ impl Applier {
         let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
         if let Some(zero) = tick_entry.clock {
             self.replicated
-                .correct_clock(turn, zero, tick_entry.goes_back);
+                .correct_clock(entry_context, zero, tick_entry.goes_back);
         }
 
         for update in tick_entry.updates {
-            let was_open = self.replicated.update_session(turn.index, &update);
+            let was_open = self.replicated.update_session(entry_context.index, &update);
             if !is_replier {
                 continue;
             }
@@ -909,22 +925,22 @@ impl Applier {
             } else {
                 Some(ReplyStatus::Expired)
             };
-            let reply = Response::empty(Some(turn.index), status);
+            let reply = Response::empty(Some(entry_context.index), status);
             self.reply_writer
                 .send(&request, &reply, &mut self.counters, send);
             self.reply_writer.finished(&request);
         }
 
-        self.replicated.close_sessions(turn, &mut self.counters)?;
+        self.replicated
+            .close_sessions(entry_context, &mut self.counters)?;
         Ok(Effect::Tick)
     }
 
     /// Answers a direct read, treating it as a retransmission if the session has closed or has
     /// already seen this operation.
     ///
-    /// Refusals are only cached for logged requests, so a read that would be refused gets no reply
-    /// and the client retransmits it to all nodes. The same goes for a read that a new service
-    /// version classifies as a write.
+    /// A read that must be refused, or that a new service version classifies as a write, needs a
+    /// log entry. It gets no reply, so the client retransmits it to all nodes.
     fn answer_read(&mut self, read: &DirectRead, send: &mut Transmit<'_>) -> Effect {
         let DirectRead { request, body, .. } = read;
         if !self.sessions().may_read_directly(request) {
@@ -966,8 +982,8 @@ impl Applier {
         self.count(Effect::Queried)
     }
 
-    /// Hands a read back to the node to wait for a new entry. Using the leader's clock instead
-    /// could report a value as expired that reappears after a failover.
+    /// Hands a time-dependent read back to the node, to retry after the next entry. Answering it by
+    /// the leader's clock could report a value as expired that reappears after a failover.
     #[cold]
     fn postpone(&mut self, read: DirectRead) -> Effect {
         self.executed_reads
@@ -992,11 +1008,8 @@ impl Applier {
         self.count(Effect::ReadLocally)
     }
 
-    /// Executes a read with operator permissions. Meant for callers that loaded a backup, and
-    /// therefore have all the data already.
-    ///
-    /// # Errors
-    /// If the service refuses the read, replies with an error or panics.
+    /// Executes a read with operator permissions, for callers that loaded a backup and therefore
+    /// have all the data already.
     ///
     /// # Panics
     /// After an earlier error, or unless [`is_at_index`](Self::is_at_index).
@@ -1073,17 +1086,18 @@ impl Applier {
         let Some(work) = upcoming.next() else {
             return Route::Wait;
         };
-        if self.workers() == 0
-            || self
-                .replicated
-                .partitions()
-                .is_none_or(|partitions| self.scheduler.is_bypassed(partitions, work))
-        {
+        if self.workers() == 0 {
+            return Route::Now;
+        }
+        let Some(partitions) = self.replicated.partitions() else {
+            return Route::Now;
+        };
+        if self.scheduler.is_bypassed(partitions, work) {
             return Route::Now;
         }
 
-        let (scheduler, mut lender) = self.lender();
-        scheduler.route(&mut lender, work, &mut upcoming)
+        let (scheduler, mut borrowed) = self.lender();
+        scheduler.route(&mut borrowed, work, &mut upcoming)
     }
 
     /// Queues `work` with the `plan` that [`route`](Self::route) just returned for it.
@@ -1091,26 +1105,24 @@ impl Applier {
     /// Unless the work fails, `step` later yields the ticket exactly once, in [`Step::Executed`] or
     /// in a job.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
-        let translated = match &work {
+        let nat_address = match &work {
             Work::Apply(entry) => self.reply_writer.translation(entry.index),
             _ => None,
         };
         self.scheduler
-            .push(self.replicated.sessions(), (work, plan), translated)
+            .push(self.replicated.sessions(), (work, plan), nat_address)
     }
 
     /// Starts, executes or retires one scheduled work item, if any is ready.
     ///
-    /// # Errors
-    /// As for [`handle`](Self::handle). However many workers there are, the error is the first
-    /// panic in log order.
+    /// Fails like [`handle`](Self::handle), always with the first panic in log order.
     pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
         if self.scheduler.is_drained() {
             return Ok(None);
         }
 
-        let (scheduler, mut lender) = self.lender();
-        let Some(mut next) = scheduler.next(&mut lender) else {
+        let (scheduler, mut borrowed) = self.lender();
+        let Some(mut next) = scheduler.next(&mut borrowed) else {
             return Ok(None);
         };
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
@@ -1152,7 +1164,7 @@ impl Applier {
             ticket,
             cost,
             work,
-            translated,
+            nat_address,
             started,
         } = self.scheduler.pop();
         let step = if started.is_some() {
@@ -1167,7 +1179,7 @@ impl Applier {
             }
             Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
             Work::Apply(operation) if self.health.is_healthy() => {
-                self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
+                self.execute(&operation, nat_address, started, send, &mut |_, _, _| true)?;
             }
             work => _ = self.handle(work, send)?,
         }
@@ -1179,7 +1191,7 @@ impl Applier {
         let number = self.replicated.number();
         let reply_max = self.settings().reply_max;
         let (service, sessions) = self.replicated.partitions_and_sessions();
-        let lender = Lender {
+        let borrowed = Lender {
             service,
             sessions,
             health: &self.health,
@@ -1189,13 +1201,12 @@ impl Applier {
             reply_max,
             origin: self.reply_writer.origin(),
         };
-        (&mut self.scheduler, lender)
+        (&mut self.scheduler, borrowed)
     }
 
     /// Captures the replicated state so that another thread can write it as a snapshot.
     ///
-    /// # Panics
-    /// After an earlier error, or unless [`is_at_index`](Self::is_at_index).
+    /// Panics after an earlier error, or unless [`is_at_index`](Self::is_at_index).
     pub fn freeze(&self) -> Frozen {
         assert!(
             self.health.is_healthy(),
@@ -1214,8 +1225,7 @@ impl Applier {
 
     /// Serializes the current state as a snapshot.
     ///
-    /// # Panics
-    /// As for [`Applier::freeze`], and if the service panics or fails to write its state.
+    /// Panics like [`Applier::freeze`], and if the service fails to write its state.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         Box::new(self.freeze())
@@ -1226,11 +1236,8 @@ impl Applier {
 
     /// Replaces the replicated state with a snapshot, which must extend to the end of `from`.
     ///
-    /// # Errors
-    /// Some [`RestoreError`]s leave the state unspecified, in which case the node must stop.
-    ///
-    /// # Panics
-    /// If called again after such an error.
+    /// Some [`RestoreError`]s leave the state unspecified. The node must then stop, because further
+    /// calls panic.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
         let (tables, version) = frozen::read_tables(from, &self.tables)?;
         if let Some(store) = self.store() {
@@ -1242,10 +1249,8 @@ impl Applier {
     /// Like [`restore`](Self::restore), for a state whose tables are already on disk and need not
     /// be read.
     ///
-    /// `info` identifies the newest checkpoint, or a snapshot that the store [has](Store::has).
-    ///
-    /// # Panics
-    /// If there is no checkpoint.
+    /// `info` must identify the newest checkpoint, or a snapshot that the store [has](Store::has).
+    /// Panics if there is no checkpoint.
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
         let store = Arc::clone(self.store().expect("only a durable node has checkpoints"));
         let (tables, mut rest) = store.resume(info.id)?;
@@ -1266,10 +1271,11 @@ impl Applier {
         })?;
 
         let recount_tables = stream::recounter(&tables, &self.tables);
-        // The node only takes checkpoints once the tables have grown.
+        // Count restored tables as growth, or the node wouldn't checkpoint them.
         if !tables.is_empty() {
             self.table_growth += 1;
         }
+
         let _metered = self.meter.enter();
         for table in &tables {
             table.attach_to_meter();
@@ -1285,9 +1291,6 @@ impl Applier {
     }
 
     /// Dry-runs the upgrade of the restored state to `to`, which this build must support.
-    ///
-    /// # Errors
-    /// If the migration fails or panics.
     pub fn try_upgrade(mut self, to: &Descriptor) -> Result<(), String> {
         self.replicated.change_version(to)
     }
@@ -1308,6 +1311,7 @@ impl Applier {
         Ok(self.replicated.into_service())
     }
 
+    /// Returns to the initial state, so that the log can be replayed after a service panic.
     fn reset(&mut self) -> Effect {
         if let Err(error) = self.replicated.reset() {
             tracing::error!(
@@ -1409,10 +1413,9 @@ impl Applier {
         }
     }
 
-    /// Describes a table row that the active service version couldn't decode, if there is one.
+    /// Describes a table row that this build wrote, but the older active version couldn't decode.
     ///
-    /// This can only happen while the active version is older than this build. Returns `None` after
-    /// a panic, or unless [`is_at_index`](Self::is_at_index).
+    /// Returns `None` after a panic, or unless [`is_at_index`](Self::is_at_index).
     pub fn premature_pair(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() {
             self.replicated.premature_pair()

@@ -14,7 +14,7 @@ pub(super) struct Numbering {
     last: u64,
     /// The current timeline, with its start counted in operations rather than entries.
     timeline: Timeline,
-    /// Tokens used in this timeline by service-wide timers, session callbacks and upgrades.
+    /// Tokens used in this timeline by service-wide callbacks and upgrades.
     token_offset: u64,
 }
 
@@ -43,14 +43,13 @@ impl Numbering {
         self.token_offset
     }
 
-    /// Uses up a token for a service-wide call that isn't an operation.
     pub(super) fn consume_token(&mut self) {
         if !mutated!(CallbacksShareToken) {
             self.token_offset += 1;
         }
     }
 
-    /// Moves the service-wide token past those of all `partitions`.
+    /// Moves the service-wide token past those of all `partitions`, and resets them.
     pub(super) fn absorb(&mut self, partitions: &mut PartitionTokens) {
         self.token_offset += std::mem::take(partitions).highest();
     }
@@ -63,47 +62,48 @@ impl Numbering {
     /// Switches from the `previous` timeline to `next` after entry `applied`.
     ///
     /// The leader derives the first token of `next` from log indices alone, but bundles and
-    /// callbacks may have issued higher ones, so we continue from whichever is greater.
+    /// callbacks may have issued higher tokens, so we continue from whichever is greater.
     pub(super) fn follow(&mut self, applied: LogIndex, previous: Timeline, next: Timeline) {
         if next.beginning() == previous.beginning() {
             self.timeline = next.with_beginning(self.timeline.beginning());
             return;
         }
 
-        let (index, token) = next.beginning();
-        let number = index + (self.last - applied);
+        let (first_index, first_token) = next.beginning();
+        let first_number = first_index + (self.last - applied);
         let offset = std::mem::take(&mut self.token_offset);
-        let tracks_log_index = self.timeline == previous && number == index && offset == 0;
-        let reached = if tracks_log_index {
+        let tracks_log_index =
+            self.timeline == previous && first_number == first_index && offset == 0;
+        let issued_token = if tracks_log_index {
             0
         } else {
-            self.timeline.token(number).saturating_add(offset)
+            self.timeline.token(first_number).saturating_add(offset)
         };
 
-        guard!("token-falls-in-new-timeline", reached > token);
-        self.timeline = next.with_beginning((number, token.max(reached)));
+        guard!("token-falls-in-new-timeline", issued_token > first_token);
+        self.timeline = next.with_beginning((first_number, first_token.max(issued_token)));
     }
 
     /// How far bundles and callbacks have pushed the last token beyond the one for index `applied`.
-    pub(super) const fn token_surplus(&self, applied: LogIndex, by_index: Timeline) -> u64 {
+    pub(super) const fn token_surplus(&self, applied: LogIndex, log_timeline: Timeline) -> u64 {
         self.timeline
             .token(self.last)
-            .saturating_sub(by_index.token(applied))
+            .saturating_sub(log_timeline.token(applied))
             + self.token_offset
     }
 
     /// Contribution to the state hash, which is 0 while tokens track the log index.
-    pub(super) const fn hash(&self, applied: LogIndex, by_index: Timeline) -> u64 {
+    pub(super) const fn hash(&self, applied: LogIndex, log_timeline: Timeline) -> u64 {
         self.timeline
             .token(self.last)
-            .wrapping_sub(by_index.token(applied))
+            .wrapping_sub(log_timeline.token(applied))
             .wrapping_add(self.token_offset)
     }
 
     /// Encodes the last number, the timeline's first number and token, and any token offsets.
     pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
-        let (first, token) = self.timeline.beginning();
-        let mut numbers = vec![self.last, first, token];
+        let (first_number, first_token) = self.timeline.beginning();
+        let mut numbers = vec![self.last, first_number, first_token];
         if self.token_offset > 0 || !partitions.to_numbers().is_empty() {
             numbers.push(self.token_offset);
             numbers.extend(partitions.to_numbers());
@@ -114,9 +114,9 @@ impl Numbering {
     /// The inverse of [`to_numbers`](Self::to_numbers).
     pub(super) fn from_numbers(
         numbers: &[u64],
-        by_index: Timeline,
+        log_timeline: Timeline,
     ) -> Option<(Self, PartitionTokens)> {
-        let (&[last, first, token], offsets) = numbers.split_first_chunk()?;
+        let (&[last, first_number, first_token], offsets) = numbers.split_first_chunk()?;
         if last >= NUMBER_MAX || offsets.iter().any(|offset| *offset >= NUMBER_MAX) {
             return None;
         }
@@ -124,13 +124,12 @@ impl Numbering {
 
         let numbering = Self {
             last,
-            timeline: by_index.with_beginning((first, token)),
+            timeline: log_timeline.with_beginning((first_number, first_token)),
             token_offset,
         };
         Some((numbering, PartitionTokens::from_numbers(partition_offsets)?))
     }
 }
-
 #[cfg(test)]
 mod tests {
     use r2p2::Instant;

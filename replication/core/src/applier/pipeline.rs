@@ -12,11 +12,8 @@ use crate::session::excludes;
 /// Lets the service [begin](crate::StateMachine::begin) requests before earlier entries are
 /// applied.
 ///
-/// Sessions, cached replies, events and the applied index still advance entry by entry, so they
-/// don't depend on how a replica happened to batch the log.
-///
-/// A begun request can't be undone, so the pipeline stops at the first one that its session might
-/// refuse or that a timer or callback might precede.
+/// Sessions, cached replies and events still advance entry by entry, so they don't depend on how a
+/// replica batches the log.
 #[derive(Debug)]
 pub(super) struct Pipeline {
     me: NodeId,
@@ -41,7 +38,6 @@ impl Pipeline {
         self.depth > 0
     }
 
-    /// Whether the pipeline is enabled and has drained, given the last `executed` operation number.
     #[inline]
     pub(super) fn wants_requests(&self, executed: u64) -> bool {
         self.is_used() && self.begun <= executed
@@ -52,23 +48,27 @@ impl Pipeline {
     }
 
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
-        let fits = self.begun <= executed + self.depth as u64;
+        let is_within_depth = self.begun <= executed + self.depth as u64;
         invariant!(
-            fits,
+            is_within_depth,
             "at most IN_FLIGHT_MAX requests have begun and are not complete"
         );
         Ok(())
     }
 
+    /// Lets the service begin as many `upcoming` requests as possible.
+    ///
+    /// A begun request can't be undone, so this stops at the first one that its session might
+    /// refuse, or that a timer or callback might precede.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,
         replicated: &mut Replicated,
         health: &Health,
     ) {
-        let due = replicated.next_due();
+        let next_due = replicated.next_due();
         let mut time = replicated.sessions().time();
-        let mut earlier: Vec<Session> = Vec::new();
+        let mut begun_sessions: Vec<Session> = Vec::new();
         let entries = upcoming.map_while(|work| match work {
             Work::Apply(entry) => Some(entry),
             _ => None,
@@ -83,26 +83,24 @@ impl Pipeline {
                 replayed,
                 ..
             } = operation;
+
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request
-                || entry.is_refused()
-                || health.skips(index)
-                || time >= due
-            {
+            let is_executable =
+                entry.kind == EntryKind::Request && !entry.is_refused() && !health.skips(index);
+            if !is_executable || time >= next_due {
                 return;
             }
 
             if let Some(session) = entry.request.session {
-                let is_excluded =
-                    earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
-                if is_excluded
-                    || !replicated
-                        .sessions()
-                        .would_admit(session, entry.request.key)
-                {
+                let is_excluded = begun_sessions
+                    .iter()
+                    .any(|earlier| excludes(earlier, &session))
+                    && !mutated!(CopiesBegun);
+                let sessions = replicated.sessions();
+                if is_excluded || !sessions.would_admit(session, entry.request.key) {
                     return;
                 }
-                earlier.push(session);
+                begun_sessions.push(session);
             }
 
             let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);

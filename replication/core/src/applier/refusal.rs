@@ -16,7 +16,7 @@ const REJECTION_LEN_MAX: usize = 1024;
 /// address may be unverified.
 const REJECTION_EXCESS_MAX: usize = 256;
 
-/// For a read-only client's request that the active version doesn't classify as a read.
+/// Explains the refusal of a read-only client's request that isn't classified as a read.
 pub(super) fn of_reader(compatibility: Compatibility, active: &Descriptor) -> String {
     if !compatibility.is_ahead() {
         return format!("{ONLY_READS}, and the service does not take this request for a read");
@@ -42,15 +42,16 @@ pub(super) fn of_incompatibility(active: &Descriptor) -> String {
     )
 }
 
-/// Extends [`of_incompatibility`] with the `difference`, truncated to suit a ClientHello of `len`
-/// bytes. The client reports this text instead of the shorter one.
-pub(super) fn of_client_hello(len: usize, difference: &str, active: &Descriptor) -> String {
+/// Like [`of_incompatibility`], but adds as much of the `difference` as the reply to a ClientHello
+/// of `hello_len` bytes may hold.
+pub(super) fn of_client_hello(hello_len: usize, difference: &str, active: &Descriptor) -> String {
     let mut reason = format!(
         "{}. The difference: {difference}",
         of_incompatibility(active)
     );
-    let len_max = (len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
-    let end = (0..=len_max).rfind(|at| reason.is_char_boundary(*at));
+
+    let len_max = (hello_len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
+    let end = (0..=len_max).rfind(|offset| reason.is_char_boundary(*offset));
     reason.truncate(end.unwrap_or(0));
     reason
 }

@@ -1,5 +1,3 @@
-//! The state that is identical on all replicas.
-
 use std::io::Read;
 
 use bytes::Bytes;
@@ -32,30 +30,24 @@ use crate::service::{
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
-/// Clients probed per [`Work::Probe`](super::Work::Probe).
 const PROBES_MAX: usize = 256;
 
 /// Sends an event to a client, given its address and client key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 
-/// The service and everything else that goes into a snapshot.
-///
-/// Depends only on the log: it is unaware of which node it runs on and sends no packets.
+/// The service and everything else that goes into a snapshot. It depends only on the log.
 #[derive(Debug)]
 pub(super) struct Replicated {
     service: Box<dyn Machine>,
-    /// The service version of this build, cached to save a call per request.
+    /// Cached to save a call per request.
     program: u32,
-    /// Newest data format this build supports.
     format: Format,
     applied: LogIndex,
     numbering: Numbering,
     is_in_bundle: bool,
-    /// Taken from the configuration until a log entry replaces them.
     settings: Settings,
     /// 0 until a log entry has supplied the settings.
     settings_hash: u64,
-    /// Root of the seeds passed to the service.
     seed: Seed,
     sessions: SessionTable,
     /// Pending timers, and events produced by the current entry.
@@ -76,7 +68,6 @@ pub(super) struct Turn {
     pub(super) index: LogIndex,
     /// The entry's log time, clamped so that it never goes backwards.
     pub(super) time: Instant,
-    /// Whether an operator chose to skip this entry's callbacks.
     pub(super) is_skipped: bool,
 }
 
@@ -104,7 +95,7 @@ pub struct ApplyReport {
 
 impl ApplyReport {
     /// Whether the node, which last saw `before`, needs this report immediately. A later `due` can
-    /// wait, because the node wakes up at the earlier time anyway.
+    /// wait, because the node wakes up early anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         self.due < before.due
             || self.clock != before.clock
@@ -130,13 +121,13 @@ impl Default for ApplyReport {
 
 impl Replicated {
     pub(super) fn new(service: Box<dyn Machine>, settings: Settings, format: Format) -> Self {
-        let write = || {
+        let serialize = || {
             let mut state = Vec::new();
             service.view().write(&mut state).map(|()| state)
         };
 
         Self {
-            initial_state: catch(write).ok().and_then(Result::ok),
+            initial_state: catch(serialize).ok().and_then(Result::ok),
             initial_settings: settings.clone(),
             program: service.version(),
             format,
@@ -191,7 +182,6 @@ impl Replicated {
         &self.unacknowledged
     }
 
-    /// `None` unless the service supports parallel execution.
     pub(super) fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.service.partitions()
     }
@@ -221,17 +211,14 @@ impl Replicated {
         }
     }
 
-    /// Log time at which the next timer fires or session expires.
     pub(super) fn next_due(&mut self) -> Instant {
         let expiry = self.sessions.next_expiry();
         let timer = self.effects.timers.next();
-        expiry
-            .into_iter()
-            .chain(timer)
-            .min()
-            .unwrap_or(Instant::FAR_FUTURE)
+        let earliest = expiry.into_iter().chain(timer).min();
+        earliest.unwrap_or(Instant::FAR_FUTURE)
     }
 
+    /// Builds the context that the service sees for operation `number`.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // In `unreplicated` mode, the build's own version is active.
         let version = if self.has_log() {
@@ -262,15 +249,14 @@ impl Replicated {
         &self.effects.tokens
     }
 
-    /// Whether a log entry has supplied the settings.
     fn has_log(&self) -> bool {
         self.settings.service_version() > 0
     }
 
-    /// Starts or resumes the entry at `index`, expiring sessions up to `time`.
+    /// Starts or resumes the entry at `index`, expires sessions, and returns the log time.
     ///
-    /// Returns the log time, which never decreases even though `time` can: it may be 0 in the first
-    /// entry of a term, or anything in a corrupt message.
+    /// The log time never decreases, although `time` may be 0 in a term's first entry, or anything
+    /// in a corrupt message.
     pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
         assert_eq!(
             index,
@@ -292,34 +278,43 @@ impl Replicated {
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Runs the callbacks that precede an entry: first closed sessions, then timers.
-    ///
-    /// See docs/internals/protocol/services.md#timers.
+    /// Notifies the service of closed sessions and then fires due timers, before an entry is
+    /// applied (docs/internals/protocol/services.md#timers).
     #[inline]
     pub(super) fn run_callbacks(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         if self.sessions.has_ended() {
-            self.close_sessions(turn, counters)?;
+            self.close_sessions(entry_context, counters)?;
         }
-        if self.effects.timers.next().is_some_and(|at| at <= turn.time) {
-            self.fire_timers(turn, counters)?;
+        if self
+            .effects
+            .timers
+            .next()
+            .is_some_and(|due| due <= entry_context.time)
+        {
+            self.fire_timers(entry_context, counters)?;
         }
         Ok(())
     }
 
-    fn fire_timers(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+    fn fire_timers(
+        &mut self,
+        entry_context: Turn,
+        counters: &mut ApplierCounters,
+    ) -> Result<(), Panic> {
         /// Table changes per entry beyond which a small node risks running out of memory.
         const BURST_BYTES: u64 = 64 << 20;
 
-        let mut warn_at = scope::growth() + BURST_BYTES;
-        while let Some(id) = self.effects.timers.take_due(turn.time) {
-            if scope::growth() > warn_at {
-                warn_at = u64::MAX;
+        let mut warn_threshold = scope::growth() + BURST_BYTES;
+        while let Some(id) = self.effects.timers.take_due(entry_context.time) {
+            if scope::growth() > warn_threshold {
+                // Warn only once per entry.
+                warn_threshold = u64::MAX;
                 tracing::warn!(
-                    index = turn.index,
+                    index = entry_context.index,
                     "timers firing together have written over {} MiB to tables, all of which \
                      stays in memory until the last one has fired. If the node runs out of \
                      memory, give it more to get past this entry. To avoid this, let one timer \
@@ -329,12 +324,12 @@ impl Replicated {
             }
 
             counters.timers_fired += 1;
-            if turn.is_skipped
+            if entry_context.is_skipped
                 && let Some(partitions) = self.service.partitions()
             {
                 partitions.drop_timer(id, &mut self.effects.timers);
             }
-            self.run(turn, Cause::Timer, |service, context| {
+            self.run(entry_context, Cause::Timer, |service, context| {
                 service.timer(id, context)
             })?;
         }
@@ -344,20 +339,20 @@ impl Replicated {
     /// Notifies the service of closed sessions and drops their unacknowledged events.
     pub(super) fn close_sessions(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         counters: &mut ApplierCounters,
     ) -> Result<(), Panic> {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.forget(client);
             counters.sessions_ended += 1;
-            self.run(turn, Cause::SessionEnd, |service, context| {
+            self.run(entry_context, Cause::SessionEnd, |service, context| {
                 service.session_closed(ClientId(client), reason, context)
             })?;
         }
         Ok(())
     }
 
-    /// Returns the new session's id. May evict another session.
+    /// Opens a session, possibly evicting another, and returns its id.
     pub(super) fn open_session(
         &mut self,
         index: LogIndex,
@@ -380,21 +375,23 @@ impl Replicated {
         id
     }
 
-    /// Notifies the service of a new session, unless it is hidden.
-    pub(super) fn announce_session(&mut self, turn: Turn, client: u64) -> Result<(), Panic> {
+    pub(super) fn announce_session(
+        &mut self,
+        entry_context: Turn,
+        client: u64,
+    ) -> Result<(), Panic> {
         if self.sessions.is_hidden(client) {
             return Ok(());
         }
-        self.run(turn, Cause::SessionStart, |service, context| {
+        self.run(entry_context, Cause::SessionStart, |service, context| {
             service.session_opened(ClientId(client), context)
         })
     }
 
-    /// After an upgrade, rechecks each client's compatibility and announces the sessions that are
-    /// compatible for the first time.
+    /// After an upgrade, announces the sessions that have become compatible for the first time.
     pub(super) fn recheck_sessions(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         previous: &Descriptor,
     ) -> Result<(), Panic> {
         if *previous == *self.settings.service {
@@ -405,7 +402,7 @@ impl Replicated {
             .sessions
             .change_version(previous, &self.settings.service);
         for client in newly_compatible {
-            self.announce_session(turn, client)?;
+            self.announce_session(entry_context, client)?;
         }
         Ok(())
     }
@@ -413,15 +410,15 @@ impl Replicated {
     /// Runs a timer or session callback, unless the entry's callbacks are skipped.
     fn run(
         &mut self,
-        turn: Turn,
+        entry_context: Turn,
         cause: Cause,
         callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
     ) -> Result<(), Panic> {
-        if turn.is_skipped {
+        if entry_context.is_skipped {
             return Ok(());
         }
 
-        let query_context = self.context(self.number() + 1, turn.time, Caller::NONE);
+        let query_context = self.context(self.number() + 1, entry_context.time, Caller::NONE);
         // Partitions count the tokens of their own callbacks.
         if self.service.partitions().is_none() {
             self.numbering.consume_token();
@@ -450,17 +447,20 @@ impl Replicated {
     }
 
     /// Sets the wall clock to `zero` plus the log time. It only moves backwards if `goes_back`.
-    pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
+    pub(super) fn correct_clock(&mut self, entry_context: Turn, zero: UnixTime, goes_back: bool) {
         // In `unreplicated` mode no settings entry starts a timeline, so each process starts one.
         if !self.has_log() && !self.clock.is_set() {
-            let next = self.settings.timeline.next(turn.index, Instant::ZERO, zero);
+            let next = self
+                .settings
+                .timeline
+                .next(entry_context.index, Instant::ZERO, zero);
             self.begin_timeline(next);
         }
-        self.clock.correct(turn.time, zero, goes_back);
+        self.clock.correct(entry_context.time, zero, goes_back);
     }
 
-    /// Switches tokens and seeds if `settings` start a new timeline. This must precede the entry's
-    /// callbacks, because the previous cluster may have used the next tokens.
+    /// Switches tokens and seeds if `settings` start a new timeline. Must run before the entry's
+    /// callbacks, which could otherwise reuse tokens that the previous cluster issued.
     #[cold]
     pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
         if settings.timeline.begins_at(index) {
@@ -493,8 +493,9 @@ impl Replicated {
                 message,
             })?;
 
-        // Only now do all builds encode the initial state the same way, in the first version's
-        // layout. An untyped `StateMachine` may serialize equal states differently.
+        // Hash the initial state when the first version is activated, because only then do all
+        // builds encode it alike. Untyped services are exempt, since they may serialize equal
+        // states differently.
         if !self.has_log() && settings.service.is_typed() {
             let initial_hash = fingerprint(&*self.service).unwrap_or(0);
             self.replies_hash = self.replies_hash.wrapping_add(initial_hash);
@@ -542,6 +543,7 @@ impl Replicated {
         );
 
         match self.settings.service_version() {
+            // No version is active yet, so there is nothing to migrate.
             0 => catch(|| self.service.follow(to)),
             from if from < to.version() => {
                 self.numbering.absorb(&mut self.effects.tokens);
@@ -566,17 +568,15 @@ impl Replicated {
         };
     }
 
-    /// Marks the request's session as used at `index`, and returns its handle if it is open.
     pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
         self.sessions
             .enter(request.session?, index, (request.client, request.key))
     }
 
-    /// Decides whether to execute the operation, recording its sequence number in the session that
-    /// [`enter`](Self::enter) returned.
+    /// Decides whether to execute the operation, and records its seq in the session.
     #[inline(always)]
-    pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
-        match (entry.request.session, entered) {
+    pub(super) fn admit(&mut self, session_handle: Option<Handle>, entry: &Entry) -> Admission {
+        match (entry.request.session, session_handle) {
             (Some(Session { seq, .. }), Some(session)) => {
                 self.sessions.admit_in(session, seq, entry.read_only)
             }
@@ -622,8 +622,8 @@ impl Replicated {
         })
     }
 
-    /// Writes the reply stored under the request's idempotency key, if any. A panic counts as none,
-    /// since it may be why the leader refused the request.
+    /// Writes the reply stored under the request's idempotency key, and returns whether there was
+    /// one. A panic counts as `false`, since it may be why the leader refused the request.
     pub(super) fn repeat_reply(
         &self,
         body: &[u8],
@@ -651,21 +651,21 @@ impl Replicated {
     #[inline(always)]
     pub(super) fn record_reply(
         &mut self,
-        entered: Option<Handle>,
+        session_handle: Option<Handle>,
         operation: &Committed,
         reply: &Reply,
     ) {
         let index = operation.index;
         let status = status_of(reply);
         let body = reply.as_bytes();
-        let cached = match (entered, operation.entry.request.session) {
+        let cached_hash = match (session_handle, operation.entry.request.session) {
             (Some(session), Some(Session { seq, .. })) => {
                 self.sessions.record_in(session, (seq, index), status, body)
             }
             _ => None,
         };
 
-        let hash = cached.unwrap_or_else(|| uncached_hash(index, body));
+        let hash = cached_hash.unwrap_or_else(|| uncached_hash(index, body));
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
 
@@ -674,9 +674,8 @@ impl Replicated {
         !self.effects.messages.is_empty()
     }
 
-    /// Numbers and queues the events produced by entry `index`. Only the replier passes `deliver`.
-    ///
-    /// See docs/internals/protocol/services.md#events.
+    /// Numbers and queues the events produced by entry `index`, and sends them if `deliver` is
+    /// given (docs/internals/protocol/services.md#events).
     #[inline(never)]
     pub(super) fn post(
         &mut self,
@@ -685,7 +684,8 @@ impl Replicated {
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
-            // Closing a hidden session isn't reported, so its events would stay forever.
+            // The service never learns that a hidden session has closed, so don't queue events for
+            // it.
             let receiver = match self.sessions.owner(client) {
                 Some(receiver) if !self.sessions.is_hidden(client) => receiver,
                 _ => {
@@ -706,9 +706,10 @@ impl Replicated {
             } else {
                 Some(body)
             };
+
             let bytes_max = super::message_bytes_max(self.settings.reply_max);
             counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
-            // Hash it now, because it may be acknowledged before the next digest.
+            // Hash the event now, because it may be acknowledged before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
 
             if let Some(deliver) = &mut deliver
@@ -720,16 +721,17 @@ impl Replicated {
         }
     }
 
-    /// Probes clients with unacknowledged events: those due at local time `now`, or `all` of them.
+    /// Probes clients with unacknowledged events, either once due or, with `probe_all`,
+    /// immediately.
     pub(super) fn probe(
         &mut self,
         now: Instant,
-        all: bool,
+        probe_all: bool,
         counters: &mut ApplierCounters,
         deliver: &mut Deliver<'_>,
     ) {
         self.unacknowledged
-            .probe(now, all, PROBES_MAX, &mut |probe| {
+            .probe(now, probe_all, PROBES_MAX, &mut |probe| {
                 if let Some(receiver) = self.sessions.owner(probe.client) {
                     deliver(probe, receiver);
                     counters.message_probes_sent += 1;
@@ -744,7 +746,7 @@ impl Replicated {
         now: Instant,
         (client, key): (u64, u32),
         sack: (u32, &Sack),
-        rounds_after: Option<u64>,
+        initial_round: Option<u64>,
         deliver: &mut Deliver<'_>,
     ) {
         let Some(receiver) = self.sessions.owner(client) else {
@@ -754,8 +756,9 @@ impl Replicated {
         if owner_key != key {
             return;
         }
+
         self.unacknowledged
-            .retransmit(now, client, sack, rounds_after, &mut |message| {
+            .retransmit(now, client, sack, initial_round, &mut |message| {
                 deliver(message, receiver)
             });
     }
@@ -765,15 +768,13 @@ impl Replicated {
             .map(|service| mix(&[service, self.hash_without_service()]))
     }
 
-    /// A panic yields `None`, because it would otherwise stop every replica, even after a restart.
+    /// The service's own hash. A panic is ignored, or it would stop every replica on every restart.
     fn service_hash(&self) -> Option<u64> {
         catch(|| self.service.state_hash()).ok()?
     }
 
-    /// Summarizes the tables, if replicas compare their hash.
-    ///
-    /// They always do while this build is ahead of the active version, because the service's own
-    /// hash may then cover fields that the active version doesn't have.
+    /// Summarizes the tables, if replicas compare their hash. That is always so while this build is
+    /// newer than the active version, because the service's own hash may then cover new fields.
     fn tables(&self) -> Option<Summary> {
         catch(|| self.service.tables(self.is_ahead())).ok()?
     }
@@ -782,7 +783,6 @@ impl Replicated {
         (1..self.program).contains(&self.settings.service_version())
     }
 
-    /// See [`Applier::premature_pair`](super::Applier::premature_pair).
     pub(super) fn premature_pair(&self) -> Option<String> {
         if !self.is_ahead() {
             return None;
@@ -873,7 +873,6 @@ impl Replicated {
         self.service
     }
 
-    /// Returns to the state before the first entry.
     pub(super) fn reset(&mut self) -> Result<(), String> {
         let state = self
             .initial_state
@@ -911,7 +910,6 @@ impl Replicated {
         self.adopt(settings);
     }
 
-    /// Checks the invariants that hold between entries.
     pub(super) fn check(&self) -> Result<(), String> {
         self.sessions.check()?;
         self.effects.timers.check()?;
@@ -925,11 +923,14 @@ impl Replicated {
             !self.sessions.has_ended(),
             "the service learns of an ended session with the same entry"
         );
-        let are_open = self
+        let are_all_open = self
             .unacknowledged
             .clients()
             .all(|client| self.sessions.owner(client).is_some());
-        invariant!(are_open, "only open sessions have unacknowledged messages");
+        invariant!(
+            are_all_open,
+            "only open sessions have unacknowledged messages"
+        );
         Ok(())
     }
 }
@@ -983,7 +984,7 @@ mod tests {
     /// The state after a single entry that opens a session.
     fn greeted() -> Replicated {
         let mut state = new();
-        let turn = Turn {
+        let entry_context = Turn {
             index: 1,
             time: state.begin_entry(1, Instant::ZERO),
             is_skipped: false,
@@ -993,7 +994,7 @@ mod tests {
             ..Entry::term_start()
         };
         state.open_session(1, &entry, Compatibility::default());
-        state.announce_session(turn, 1).unwrap();
+        state.announce_session(entry_context, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
 
         state.post(1, &mut ApplierCounters::default(), None);
@@ -1095,13 +1096,13 @@ mod tests {
     fn a_due_timer_runs_unless_its_entry_is_skipped() {
         for is_skipped in [false, true] {
             let mut state = greeted();
-            let turn = Turn {
+            let entry_context = Turn {
                 index: 2,
                 time: state.begin_entry(2, DUE),
                 is_skipped,
             };
             let cause = state
-                .run_callbacks(turn, &mut ApplierCounters::default())
+                .run_callbacks(entry_context, &mut ApplierCounters::default())
                 .err()
                 .map(|panic| panic.cause);
             let expected = if is_skipped { None } else { Some(Cause::Timer) };
@@ -1135,13 +1136,13 @@ mod tests {
         state.sessions.close(1, SessionEnd::Closed);
         assert!(state.check().is_err());
 
-        let turn = Turn {
+        let entry_context = Turn {
             index: 2,
             time: Instant::ZERO,
             is_skipped: false,
         };
         state
-            .close_sessions(turn, &mut ApplierCounters::default())
+            .close_sessions(entry_context, &mut ApplierCounters::default())
             .unwrap();
         assert_eq!(state.check(), Ok(()));
         assert_eq!(state.unacknowledged().usage(), (0, 0));

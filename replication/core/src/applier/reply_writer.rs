@@ -1,5 +1,3 @@
-//! Outgoing packets for executed entries.
-
 use r2p2::Address;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
@@ -21,20 +19,15 @@ use crate::session::{CachedReply, Remembered};
 const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 
 /// Sends replies and events to clients, and feedback to gateways and routers.
-///
-/// None of this state is replicated.
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
     packet_max: usize,
     origin: Origin,
     responses: Responder,
     feedback: Outbox,
-    /// Gateways and routers that receive feedback.
     forwarders: Vec<Address>,
-    /// The entry whose client is behind a NAT, and that client's address as seen from this node.
     translated_index: LogIndex,
     translated_address: Address,
-    /// Reused for every request, to avoid allocating.
     reply: Reply,
 }
 
@@ -43,26 +36,26 @@ pub(super) struct ReplyWriter {
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
-    /// Whether `shared` ends with a reply to the current bundle, so that the next can reuse its
+    /// Whether the buffer ends with a reply to the current bundle, so that the next can reuse its
     /// header.
     is_continued: bool,
     detour: Option<Detour>,
 }
 
-/// Redirects a client's packets to its NAT address.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Detour {
-    /// The client's address in the log entry.
-    pub(super) stated: Address,
-    /// The client's address as seen from this node.
-    pub(super) seen: Address,
+    pub(super) logged_address: Address,
+    pub(super) nat_address: Address,
 }
 
 impl Responder {
     #[inline]
     fn route(&self, to: Address) -> Address {
         match self.detour {
-            Some(Detour { stated, seen }) if stated == to => seen,
+            Some(Detour {
+                logged_address,
+                nat_address,
+            }) if logged_address == to => nat_address,
             _ => to,
         }
     }
@@ -77,7 +70,6 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// The cluster id to send, once it is fully known.
     #[inline]
     fn cluster(&self) -> Option<u64> {
         if self.cluster.is_complete() {
@@ -130,8 +122,8 @@ impl<'a> Response<'a> {
 
     /// Responds to a duplicate write from the session's cache.
     ///
-    /// An evicted reply has lost its index, so `latest` stands in as an upper bound: a client's
-    /// position must cover every write it knows was executed.
+    /// If the reply was evicted, its index is lost. `latest` is sent as an upper bound, because the
+    /// client's position must cover every write that it knows was executed.
     pub(super) fn of_duplicate(
         remembered: &'a Remembered,
         latest: LogIndex,
@@ -169,9 +161,8 @@ impl ReplyWriter {
             ref settings,
             ..
         } = *config;
-        let limit = packet_max
-            .saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN)
-            .saturating_mul(u16::MAX.into());
+        let payload_max = packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN);
+        let limit = payload_max.saturating_mul(u16::MAX.into());
         assert!(
             settings.reply_max <= limit,
             "reply_max exceeds the {limit} bytes of a message"
@@ -198,7 +189,6 @@ impl ReplyWriter {
         }
     }
 
-    /// Picks up the cluster id and reply limit from new settings.
     pub(super) fn apply_settings(&mut self, settings: &Settings) {
         self.origin.cluster = settings.cluster;
         self.reply.clear();
@@ -228,9 +218,8 @@ impl ReplyWriter {
         self.forwarders = forwarders;
     }
 
-    /// Directs the reply for entry `index` to a NAT address, replacing any earlier translation.
-    ///
-    /// See docs/internals/protocol/networks.md#clients-behind-nat.
+    /// Directs the reply for entry `index` to the client's NAT address, replacing any earlier
+    /// translation (docs/internals/protocol/networks.md#clients-behind-nat).
     pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
         self.translated_index = index;
         self.translated_address = address;
@@ -265,14 +254,12 @@ impl ReplyWriter {
         &self.reply
     }
 
-    /// Clears and returns the reply buffer.
     #[inline]
     pub(super) fn new_reply(&mut self) -> &mut Reply {
         self.reply.clear();
         &mut self.reply
     }
 
-    /// Sends the contents of the reply buffer for a request executed at `index`.
     #[inline]
     pub(super) fn send_reply(
         &mut self,
@@ -283,12 +270,15 @@ impl ReplyWriter {
     ) {
         let reply = Response::of_reply(index, &self.reply);
         let responses = &mut self.responses;
-        if responses.is_continued
-            && let Some(session) = request.session
-            && responses
-                .shared
-                .push_alike((request.rid, session.seq), reply.status, reply.body)
-        {
+
+        // Fast path: share the header of the previous reply to the same bundle.
+        let is_appended = responses.is_continued
+            && request.session.is_some_and(|session| {
+                responses
+                    .shared
+                    .push_alike((request.rid, session.seq), reply.status, reply.body)
+            });
+        if is_appended {
             counters.replies_sent += 1;
         } else {
             responses.is_continued =
@@ -327,24 +317,25 @@ impl ReplyWriter {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let name = Extensions {
+        let reply_id = Extensions {
             session: request.session,
             entry_index: Some(index),
             key: ClientKey::of_reply(request.key),
             ..Extensions::default()
         };
 
-        let is_kept = self
+        let is_found = self
             .responses
             .alone
-            .pull(&name, pull, &mut |packet| send(request.client, packet));
-        if is_kept {
+            .pull(&reply_id, pull, &mut |packet| send(request.client, packet));
+        if is_found {
             counters.pulls_answered += 1;
         } else {
             counters.pulls_unanswered += 1;
         }
     }
 
+    /// Sends an event or probe. An event without a body is sent as REPLY GONE.
     pub(super) fn send_message(
         &self,
         message: &Outgoing<'_>,
@@ -391,7 +382,6 @@ impl ReplyWriter {
         }
     }
 
-    /// Whether any bundle replies are still buffered.
     pub(super) fn has_waiting(&self) -> bool {
         !self.responses.shared.is_empty()
     }
@@ -426,7 +416,7 @@ impl ReplyWriter {
     }
 }
 
-/// Sends a reply, or buffers it with the rest of its bundle and returns `true`.
+/// Sends a reply. Returns `true` if it was buffered with the rest of its bundle instead.
 ///
 /// Sessionless clients only get successful replies, because the C implementation's format has no
 /// status. A DROP is no substitute, since it promises that the request wasn't executed.
@@ -459,12 +449,13 @@ fn respond(
 
     let to = responses.route(request.client);
     let rid = request.rid;
-    if request.bundling == Bundling::Member
-        && responses
+    if request.bundling == Bundling::Member {
+        let is_buffered = responses
             .shared
-            .push((to, rid), &extensions, reply.body, send)
-    {
-        return true;
+            .push((to, rid), &extensions, reply.body, send);
+        if is_buffered {
+            return true;
+        }
     }
 
     responses
@@ -488,7 +479,7 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 
 #[cold]
 fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
-    // Not TOO LARGE, which would mean that the request wasn't executed.
+    // The status TOO LARGE would wrongly imply that the request wasn't executed.
     counters.replies_too_long += 1;
     reply.fail(&format!(
         "{REPLY_TOO_LARGE}is longer than the limit of {} bytes",

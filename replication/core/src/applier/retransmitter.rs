@@ -21,7 +21,7 @@ use r2p2::wire::{Sack, Session};
 use crate::flow::Queueing;
 
 /// In bytes. The window shrinks by one event per loss and grows by `unit` per round trip, so it
-/// stays at 20 units even with 5% loss.
+/// holds 20 units even at 5% loss.
 const WINDOW: WindowLimits = WindowLimits {
     unit: 8 << 10,
     initial: 16 << 10,
@@ -37,7 +37,7 @@ const PROBE_AFTER: Duration = Duration::from_millis(5);
 /// none.
 const LABEL_BITS: u16 = 0x7fff;
 
-/// Limits the events resent per SACK, because no entries are applied in the meantime.
+/// Limits the events resent per SACK, because resending delays applying entries.
 const ROUND_MAX: usize = 1024;
 
 /// Limits the retransmissions in flight to a client, because each SACK is checked against them.
@@ -61,30 +61,32 @@ const BYTES_PER_SECOND: f64 = 128_000.0;
 struct Budget {
     /// Goes negative if the last event cost more than was left.
     bytes: f64,
-    /// The first event that hasn't been credited yet.
     next: u64,
     refilled: Instant,
 }
 
 impl Budget {
-    /// Credits the elapsed time and any new events. `kept` is as in [`Retransmitter::handle_sack`].
+    /// Credits the elapsed time and any new events, up to a cap proportional to the backlog.
     fn grow(
         &mut self,
         now: Instant,
-        (kept, bytes): &(Range<u64>, usize),
+        (backlog, backlog_bytes): &(Range<u64>, usize),
         cost_of: impl Fn(u64) -> usize,
     ) {
-        let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
-        let added = (RETRANSMISSIONS * new) as f64
-            + now.since(self.refilled).as_secs_f64() * BYTES_PER_SECOND;
+        let new_events = self.next.max(backlog.start)..backlog.end;
+        let new_bytes: usize = new_events.map(cost_of).sum();
+        let event_credit = (RETRANSMISSIONS * new_bytes) as f64;
+        let time_credit = now.since(self.refilled).as_secs_f64() * BYTES_PER_SECOND;
+        let credit = event_credit + time_credit;
+        let cap = (RETRANSMISSIONS * backlog_bytes) as f64;
+
         *self = Self {
-            bytes: (self.bytes + added).min((RETRANSMISSIONS * bytes) as f64),
-            next: kept.end,
+            bytes: (self.bytes + credit).min(cap),
+            next: backlog.end,
             refilled: now,
         };
     }
 
-    /// Deducts `cost` and returns `true`, unless the budget is exhausted.
     fn spend(&mut self, cost: usize) -> bool {
         if self.bytes > 0.0 {
             self.bytes -= cost as f64;
@@ -99,19 +101,13 @@ impl Budget {
 pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
-    /// Oldest first.
     flights: VecDeque<Flight>,
-    /// The event numbers in `flights`.
     numbers: BTreeSet<u64>,
-    /// The total cost of `flights`.
     bytes: usize,
     /// The latest round, counting probes.
     round: u64,
-    /// When the latest round was sent.
     sent: Option<Instant>,
-    /// The latest round known to have reached the client.
     arrived: u64,
-    /// The number of the client's latest SACK.
     sack: Option<u32>,
     period_start: Instant,
     sacks_in_period: u32,
@@ -127,22 +123,19 @@ struct Flight {
     cost: usize,
 }
 
-/// The leader's response to a SACK.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Round {
-    /// Retransmit the events with these numbers.
     Messages(Vec<u64>),
-    /// Send an empty packet to elicit another SACK.
     Probe,
 }
 
 impl Retransmitter {
     pub(super) fn new(now: Instant) -> Self {
-        // The client may still echo labels from an earlier retransmitter or leader.
+        // The client may still echo labels from an earlier retransmitter or leader, so derive the
+        // first round from the time, roughly in microseconds.
         Self::after_round(now, now.as_nanos() >> 10)
     }
 
-    /// Numbers rounds from `round + 1`.
     pub(super) fn after_round(now: Instant, round: u64) -> Self {
         Self {
             window: Window::new(WINDOW),
@@ -167,40 +160,40 @@ impl Retransmitter {
     /// Processes the SACK with sequence `number`, returning the round to send, if any, and its
     /// label.
     ///
-    /// `kept` is the range of unacknowledged events and their total cost. An event's cost is its
-    /// size in bytes plus a fixed overhead.
+    /// `backlog` is the range of unacknowledged events and their total cost: size plus a fixed
+    /// overhead.
     pub(super) fn handle_sack(
         &mut self,
         now: Instant,
         (number, sack): (u32, &Sack),
-        kept: (Range<u64>, usize),
+        backlog: (Range<u64>, usize),
         cost_of: impl Fn(u64) -> usize,
     ) -> Option<(u16, Round)> {
         if !self.accept_sack(now, number) {
             return None;
         }
-        self.budget.grow(now, &kept, &cost_of);
-        let (kept, _) = kept;
+
+        self.budget.grow(now, &backlog, &cost_of);
+        let (retained, _) = backlog;
         self.end_flights(now, sack);
 
-        let chosen = self.choose(now, sack, &kept, cost_of);
+        let chosen = self.choose(now, sack, &retained, cost_of);
         if chosen.is_empty() {
             // A probe reveals whether recent rounds were lost, and which events were dropped.
-            let is_unclear = sack
+            let needs_probe = sack
                 .gaps
                 .first()
-                .is_some_and(|gap| self.bytes > 0 || gap.start < kept.start);
+                .is_some_and(|gap| self.bytes > 0 || gap.start < retained.start);
             let is_due = self.sent.is_none_or(|sent| now.since(sent) >= PROBE_AFTER);
-            if is_unclear && is_due {
+            if needs_probe && is_due {
                 return Some((self.begin_round(now), Round::Probe));
             }
             return None;
         }
-
         verify!(
             chosen
                 .iter()
-                .all(|(number, _)| kept.contains(number) && !self.numbers.contains(number)),
+                .all(|(number, _)| retained.contains(number) && !self.numbers.contains(number)),
             "the leader retransmits only kept messages that are not in flight"
         );
         let label = self.begin_round(now);
@@ -220,11 +213,13 @@ impl Retransmitter {
         Some((label, Round::Messages(numbers)))
     }
 
-    /// Filters out stale and duplicate SACKs, and enforces the rate limit.
+    /// Returns `false` if the SACK is stale, a duplicate, or over the rate limit.
     fn accept_sack(&mut self, now: Instant, number: u32) -> bool {
         // A reordered SACK would ask for events that have since arrived.
-        let ahead = number.wrapping_sub(self.sack.unwrap_or(number)) & Session::UPDATE_NUMBER_MAX;
-        if ahead > Session::UPDATE_NUMBER_MAX / 2 {
+        let distance =
+            number.wrapping_sub(self.sack.unwrap_or(number)) & Session::UPDATE_NUMBER_MAX;
+        let is_stale = distance > Session::UPDATE_NUMBER_MAX / 2;
+        if is_stale {
             return false;
         }
 
@@ -234,8 +229,8 @@ impl Retransmitter {
         }
 
         // Every follower may forward a copy.
-        let is_copy = ahead == 0 && self.sacks_in_period > 0;
-        if is_copy || self.sacks_in_period == SACKS_MAX {
+        let is_duplicate = distance == 0 && self.sacks_in_period > 0;
+        if is_duplicate || self.sacks_in_period == SACKS_MAX {
             return false;
         }
 
@@ -244,7 +239,6 @@ impl Retransmitter {
         true
     }
 
-    /// Starts a round and returns its label.
     pub(super) fn begin_round(&mut self, now: Instant) -> u16 {
         self.round += 1;
         self.sent = Some(now);
@@ -253,22 +247,23 @@ impl Retransmitter {
 
     /// Removes the flights that `sack` shows were received or lost, and updates the window.
     fn end_flights(&mut self, now: Instant, sack: &Sack) {
-        let age = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_BITS);
-        let mut queue = Queueing::None;
-        if sack.label != 0 && age < self.round - self.arrived {
-            self.arrived = self.round - age;
-            let first = self
+        // If the SACK echoes the label of a newer round, take a round-trip sample.
+        let rounds_ago = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_BITS);
+        let mut queueing = Queueing::None;
+        if sack.label != 0 && rounds_ago < self.round - self.arrived {
+            self.arrived = self.round - rounds_ago;
+            let position = self
                 .flights
                 .partition_point(|flight| flight.round < self.arrived);
-            if let Some(flight) = self.flights.get(first)
+            if let Some(flight) = self.flights.get(position)
                 && flight.round == self.arrived
             {
-                queue = Queueing::observe(&mut self.path, now, now.since(flight.sent));
+                queueing = Queueing::observe(&mut self.path, now, now.since(flight.sent));
             }
         }
 
         let total = self.bytes;
-        let mut arriving = Vec::new();
+        let mut still_arriving = Vec::new();
         while let Some(&flight) = self.flights.front()
             && flight.round <= self.arrived
         {
@@ -283,29 +278,29 @@ impl Retransmitter {
             // missing, a later SACK will say so.
             if sack.is_missing(flight.number) {
                 if flight.round == self.arrived {
-                    arriving.push(flight);
+                    still_arriving.push(flight);
                     continue;
                 }
                 self.window.lost(now, message);
             } else if flight.number <= sack.newest {
-                queue.adapt(&mut self.window, now, message);
+                queueing.adapt(&mut self.window, now, message);
             }
             self.numbers.remove(&flight.number);
             self.bytes -= flight.cost;
         }
 
-        for flight in arriving.into_iter().rev() {
+        for flight in still_arriving.into_iter().rev() {
             self.flights.push_front(flight);
         }
     }
 
-    /// Returns the number and cost of the oldest missing events that aren't in flight, as far as
-    /// the window, the client's buffer and the budget allow.
+    /// Selects the oldest missing events to resend, as far as the window, the client's buffer and
+    /// the budget allow. Returns their numbers and costs.
     fn choose(
         &mut self,
         now: Instant,
         sack: &Sack,
-        kept: &Range<u64>,
+        retained: &Range<u64>,
         cost_of: impl Fn(u64) -> usize,
     ) -> Vec<(u64, usize)> {
         let mut chosen = Vec::new();
@@ -314,9 +309,10 @@ impl Retransmitter {
         let missing = sack
             .gaps
             .iter()
-            .flat_map(|gap| gap.start.max(kept.start)..gap.end.min(kept.end));
+            .flat_map(|gap| gap.start.max(retained.start)..gap.end.min(retained.end));
 
         for number in missing {
+            // Both sequences ascend, so one pass finds the events that are already in flight.
             while in_flight.next_if(|other| **other < number).is_some() {}
             if in_flight.peek() == Some(&&number) {
                 continue;
@@ -328,7 +324,10 @@ impl Retransmitter {
             let cost = cost_of(number);
             // The client always accepts the event that its application is waiting for.
             let has_space = (bytes + cost) as u64 <= sack.room || number == sack.taken + 1;
-            if !has_space || !self.window.admits(now, bytes, cost) || !self.budget.spend(cost) {
+            if !has_space || !self.window.admits(now, bytes, cost) {
+                break;
+            }
+            if !self.budget.spend(cost) {
                 break;
             }
             chosen.push((number, cost));

@@ -31,16 +31,16 @@ pub fn message_bytes_max(reply_max: usize) -> usize {
 /// Delay before the first probe. An acknowledgement normally takes 10 ms plus two round trips.
 const PROBE_AFTER_MIN: Duration = Duration::from_millis(50);
 
-/// Cap on the exponential backoff between probes.
 const PROBE_AFTER_MAX: Duration = Duration::from_secs(2);
+
+const QUEUE_HASH_TAG: u64 = 5;
+const MESSAGE_HASH_TAG: u64 = 6;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Unacknowledged {
     queues: BTreeMap<u64, Queue>,
-    /// In log order.
     messages: OrderedSlab<Message>,
     bytes: usize,
-    /// Wrapping sum of the hashes of all events and queues.
     sum: u64,
     probes: Probes,
 }
@@ -54,7 +54,6 @@ struct Queue {
     next: u64,
     /// The newest unacknowledged events, in order. Older ones may have been dropped.
     kept: VecDeque<Handle>,
-    /// Total cost of `kept`.
     bytes: usize,
     probe: ProbeTimer,
     /// Exists from the first SACK until everything is acknowledged.
@@ -63,9 +62,7 @@ struct Queue {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ProbeTimer {
-    /// Local time of the next probe.
     due: Instant,
-    /// How long to wait after that probe.
     interval: Duration,
 }
 
@@ -82,13 +79,11 @@ pub(super) struct Message {
 /// The probe schedule. Each session with unacknowledged events is in exactly one of these sets.
 #[derive(Clone, Debug, Default)]
 struct Probes {
-    /// Sessions whose probe hasn't been scheduled yet.
     fresh: BTreeSet<u64>,
     /// Sessions by the local time of their next probe.
     due: BTreeSet<(Instant, u64)>,
 }
 
-/// An event or probe, ready to send.
 #[derive(Debug)]
 pub(super) struct Outgoing<'a> {
     pub(super) client: u64,
@@ -96,7 +91,6 @@ pub(super) struct Outgoing<'a> {
     pub(super) label: u16,
     /// 0 for a probe.
     pub(super) number: u64,
-    /// The oldest event that can still be retransmitted.
     pub(super) first: u64,
     pub(super) index: LogIndex,
     pub(super) body: Option<&'a [u8]>,
@@ -118,8 +112,7 @@ impl Queue {
         messages.get(self.kept[(number - self.first()) as usize])
     }
 
-    /// Sends the numbers of the oldest and newest events kept, so that the client can detect
-    /// losses.
+    /// Reports the oldest and newest events kept, so that the client can detect losses.
     fn send_probe(&self, client: u64, label: u16, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let newest = (self.next - 1).to_be_bytes();
         send(&Outgoing {
@@ -141,19 +134,19 @@ impl Queue {
     }
 
     fn hash(&self, client: u64) -> u64 {
-        mix(&[5, client, self.acknowledged, self.next])
+        mix(&[QUEUE_HASH_TAG, client, self.acknowledged, self.next])
     }
 }
 
 impl Message {
     fn new(client: u64, number: u64, index: LogIndex, body: Option<Bytes>) -> Self {
-        let contents = body.as_ref().map_or(0, |body| mix_bytes(body));
+        let body_hash = body.as_ref().map_or(0, |body| mix_bytes(body));
         Self {
             client,
             number,
             index,
             body,
-            hash: mix(&[6, client, number, index, contents]),
+            hash: mix(&[MESSAGE_HASH_TAG, client, number, index, body_hash]),
         }
     }
 
@@ -198,6 +191,7 @@ impl Unacknowledged {
         }
 
         let message = Message::new(client, queue.next, index, body);
+        // A queue only contributes to the hash from its first event on.
         if queue.next > 1 {
             self.sum = self.sum.wrapping_sub(queue.hash(client));
         }
@@ -206,6 +200,7 @@ impl Unacknowledged {
             .sum
             .wrapping_add(queue.hash(client))
             .wrapping_add(message.hash);
+
         self.bytes += message.cost();
         queue.bytes += message.cost();
         queue.kept.push_back(self.messages.push_back(message));
@@ -225,13 +220,13 @@ impl Unacknowledged {
         dropped
     }
 
-    /// Returns the newest event for its first transmission, unless the client's buffer may be full.
-    /// In that case it is sent once a SACK asks for it.
+    /// Returns the newest event for its first transmission, or `None` if the client's buffer may be
+    /// full and the event must wait for a SACK.
     pub(super) fn first_transmission(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
-        // Dropped events don't count in `bytes`, but may still occupy the client's buffer.
-        let is_counted = queue.first() == queue.acknowledged + 1;
-        let has_space = is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
+        // Dropped events no longer count in `bytes`, but may still occupy the client's buffer.
+        let has_dropped = queue.first() != queue.acknowledged + 1;
+        let has_space = !has_dropped && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
         if !has_space {
             return None;
         }
@@ -240,7 +235,6 @@ impl Unacknowledged {
         Some(newest.outgoing(queue.first(), 0))
     }
 
-    /// Removes the session's events up to and including `number`.
     pub(super) fn acknowledge(&mut self, client: u64, number: u64) {
         let Some(queue) = self.queues.get_mut(&client) else {
             return;
@@ -264,8 +258,8 @@ impl Unacknowledged {
         // The client is alive, so reset the probe backoff.
         let probe = std::mem::take(&mut queue.probe);
         self.probes.due.remove(&(probe.due, client));
-        let is_complete = queue.acknowledged + 1 == queue.next;
-        if is_complete {
+        let is_fully_acknowledged = queue.acknowledged + 1 == queue.next;
+        if is_fully_acknowledged {
             queue.retransmitter = None;
             // Don't let an idle session hold on to the memory of a backlog.
             queue.kept.shrink_to(64);
@@ -302,7 +296,7 @@ impl Unacknowledged {
         now: Instant,
         client: u64,
         sack: (u32, &Sack),
-        rounds_after: Option<u64>,
+        initial_round: Option<u64>,
         send: &mut dyn FnMut(&Outgoing<'_>),
     ) {
         let Some(queue) = self
@@ -313,16 +307,16 @@ impl Unacknowledged {
             return;
         };
         let mut retransmitter = queue.retransmitter.take().unwrap_or_else(|| {
-            Box::new(match rounds_after {
+            Box::new(match initial_round {
                 Some(round) => Retransmitter::after_round(now, round),
                 None => Retransmitter::new(now),
             })
         });
 
         let first = queue.first();
-        let kept = (first..queue.next, queue.bytes);
+        let backlog = (first..queue.next, queue.bytes);
         let cost_of = |number| queue.get(number, &self.messages).cost();
-        match retransmitter.handle_sack(now, sack, kept, cost_of) {
+        match retransmitter.handle_sack(now, sack, backlog, cost_of) {
             Some((label, Round::Messages(numbers))) => {
                 for number in numbers {
                     send(&queue.get(number, &self.messages).outgoing(first, label));
@@ -334,42 +328,20 @@ impl Unacknowledged {
         queue.retransmitter = Some(retransmitter);
     }
 
-    /// Sends up to `budget` due probes. With `all`, every scheduled probe becomes due.
+    /// Sends up to `budget` due probes. With `probe_all`, every scheduled probe becomes due.
     pub(super) fn probe(
         &mut self,
         now: Instant,
-        all: bool,
+        probe_all: bool,
         budget: usize,
         send: &mut dyn FnMut(&Outgoing<'_>),
     ) {
-        let wait = if all { Duration::ZERO } else { PROBE_AFTER_MIN };
-        for client in std::mem::take(&mut self.probes.fresh) {
-            if let Some(queue) = self.queues.get_mut(&client) {
-                queue.probe = ProbeTimer {
-                    due: now + wait,
-                    interval: PROBE_AFTER_MIN,
-                };
-                self.probes.due.insert((queue.probe.due, client));
-            }
-        }
-
-        if all {
-            for (at, client) in std::mem::take(&mut self.probes.due) {
-                let at = at.min(now);
-                if let Some(queue) = self.queues.get_mut(&client) {
-                    queue.probe = ProbeTimer {
-                        due: at,
-                        interval: PROBE_AFTER_MIN,
-                    };
-                    self.probes.due.insert((at, client));
-                }
-            }
-        }
+        self.schedule_probes(now, probe_all);
 
         let mut sent = 0;
         while sent < budget
-            && let Some(&(at, client)) = self.probes.due.first()
-            && at <= now
+            && let Some(&(due, client)) = self.probes.due.first()
+            && due <= now
         {
             self.probes.due.pop_first();
             let Some(queue) = self.queues.get_mut(&client) else {
@@ -389,12 +361,43 @@ impl Unacknowledged {
         }
     }
 
+    /// Schedules the first probe of each session that has none, and with `probe_all` moves every
+    /// probe up to `now`.
+    fn schedule_probes(&mut self, now: Instant, probe_all: bool) {
+        let delay = if probe_all {
+            Duration::ZERO
+        } else {
+            PROBE_AFTER_MIN
+        };
+        for client in std::mem::take(&mut self.probes.fresh) {
+            if let Some(queue) = self.queues.get_mut(&client) {
+                queue.probe = ProbeTimer {
+                    due: now + delay,
+                    interval: PROBE_AFTER_MIN,
+                };
+                self.probes.due.insert((queue.probe.due, client));
+            }
+        }
+
+        if probe_all {
+            for (due, client) in std::mem::take(&mut self.probes.due) {
+                let due = due.min(now);
+                if let Some(queue) = self.queues.get_mut(&client) {
+                    queue.probe = ProbeTimer {
+                        due,
+                        interval: PROBE_AFTER_MIN,
+                    };
+                    self.probes.due.insert((due, client));
+                }
+            }
+        }
+    }
+
     /// Hash of the events and their numbering; 0 if no open session has been sent any.
     pub(super) fn hash(&self) -> u64 {
         self.sum
     }
 
-    /// The number of events and their total cost in bytes.
     pub(super) fn usage(&self) -> (usize, usize) {
         (self.messages.len(), self.bytes)
     }
@@ -404,17 +407,17 @@ impl Unacknowledged {
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        let queues = self
+        let queue_hashes = self
             .queues
             .iter()
             .map(|(client, queue)| queue.hash(*client));
-        let sum = queues
-            .chain(self.messages.iter().map(|message| message.hash))
+        let message_hashes = self.messages.iter().map(|message| message.hash);
+        let sum = queue_hashes
+            .chain(message_hashes)
             .fold(0, u64::wrapping_add);
-        let is_counted =
-            sum == self.sum && self.messages.iter().map(Message::cost).sum::<usize>() == self.bytes;
+        let total_bytes: usize = self.messages.iter().map(Message::cost).sum();
         invariant!(
-            is_counted,
+            sum == self.sum && total_bytes == self.bytes,
             "the hash and the size of the unacknowledged messages are those of their contents"
         );
 
@@ -431,14 +434,14 @@ impl Unacknowledged {
                 queue.bytes
             );
 
-            let names = queue
+            let ids = queue
                 .kept
                 .iter()
                 .map(|kept| self.messages.get(*kept))
                 .map(|message| (message.client, message.number));
-            let is_complete = names.eq((queue.first()..queue.next).map(|number| (*client, number)));
+            let is_contiguous = ids.eq((queue.first()..queue.next).map(|number| (*client, number)));
             invariant!(
-                is_complete && queue.first() > queue.acknowledged,
+                is_contiguous && queue.first() > queue.acknowledged,
                 "a session keeps its newest unacknowledged messages"
             );
 
@@ -446,11 +449,12 @@ impl Unacknowledged {
                 retransmitter.check()?;
             }
 
-            let schedules = usize::from(fresh.contains(client))
+            let scheduled_probes = usize::from(fresh.contains(client))
                 + usize::from(due.contains(&(queue.probe.due, *client)));
-            let is_right = schedules == usize::from(queue.has_unacknowledged());
+            let is_scheduled_correctly =
+                scheduled_probes == usize::from(queue.has_unacknowledged());
             invariant!(
-                is_right,
+                is_scheduled_correctly,
                 "exactly the sessions with unacknowledged messages are scheduled for a probe"
             );
         }
@@ -519,8 +523,7 @@ impl Unacknowledged {
             table.queues.insert(client, queue);
         }
 
-        // The number that each session's next event must have.
-        let mut expected = BTreeMap::new();
+        let mut next_numbers = BTreeMap::new();
         for _ in 0..from.u64()? {
             let client = from.u64()?;
             let number = from.u64()?;
@@ -534,8 +537,8 @@ impl Unacknowledged {
             let Some(queue) = table.queues.get_mut(&client) else {
                 return Err(damaged);
             };
-            let previous = expected.insert(client, number + 1);
-            if previous.is_some_and(|expected| expected != number) {
+            let expected = next_numbers.insert(client, number + 1);
+            if expected.is_some_and(|expected| expected != number) {
                 return Err(damaged);
             }
 
@@ -546,10 +549,10 @@ impl Unacknowledged {
             queue.kept.push_back(table.messages.push_back(message));
         }
 
-        if expected
+        let has_gap_at_end = next_numbers
             .iter()
-            .any(|(client, expected)| table.queues[client].next != *expected)
-        {
+            .any(|(client, next)| table.queues[client].next != *next);
+        if has_gap_at_end {
             return Err(damaged);
         }
         Ok(table)

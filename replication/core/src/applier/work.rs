@@ -1,5 +1,3 @@
-//! Work items that the node passes to the applier.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +15,8 @@ use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
 /// How long a driver may execute work before it must flush replies and service the network.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// The slice for bundles with writes. It is longer because a client that receives many replies at
-/// once can pack more operations into its next request.
+/// Longer, because a client that receives many replies at once can pack more operations into its
+/// next request.
 const BUNDLE_SLICE: Duration = Duration::from_micros(500);
 
 /// A committed entry and its body, ready to execute.
@@ -85,9 +83,10 @@ impl Committed {
         }
 
         match self.entry.request.bundling {
-            Bundling::Bundle { reads, .. } => self
-                .count()
-                .saturating_sub((reads >> self.part.position).count_ones() as u8),
+            Bundling::Bundle { reads, .. } => {
+                let remaining_reads = (reads >> self.part.position).count_ones() as u8;
+                self.count().saturating_sub(remaining_reads)
+            }
             Bundling::Alone | Bundling::Member => 1,
         }
     }
@@ -111,20 +110,23 @@ impl Committed {
         };
 
         let reads = if self.entry.read_only {
+            // Every operation is a read.
             u32::MAX
         } else if mutated!(BundledReadsWritten) {
             0
         } else {
             reads
         };
+
         // Every replica treats an invalid bundle as a single operation.
-        let valid = request.items(&self.body);
-        let (bundling, count) = if valid.is_some() {
+        let valid_items = request.items(&self.body);
+        let (bundling, count) = if valid_items.is_some() {
             (Bundling::Member, count)
         } else {
             (Bundling::Alone, 1)
         };
-        let mut items = valid.unwrap_or(Items::new(&[], 0));
+        let mut items = valid_items.unwrap_or(Items::new(&[], 0));
+        // Skip the operations that have already been executed.
         items.by_ref().take(position.into()).for_each(drop);
 
         let entry = Entry {
@@ -169,7 +171,6 @@ impl Committed {
         }
     }
 
-    /// The congestion signals for the response, if the entry is a request.
     pub(super) fn timing(&self) -> Option<Timing> {
         if !self.entry.is_request() {
             return None;
@@ -178,12 +179,10 @@ impl Committed {
     }
 }
 
-/// A cursor over an entry's operations. They differ in only a few fields, so it updates a single
-/// [`Committed`] in place.
+/// A cursor over an entry's operations, which updates a single [`Committed`] in place.
 #[derive(Debug)]
 pub struct Operations<'a> {
     whole: &'a Committed,
-    /// Position of the next operation.
     position: u8,
     bundle: Option<Bundle<'a>>,
 }
@@ -192,9 +191,8 @@ pub struct Operations<'a> {
 struct Bundle<'a> {
     items: Items<'a>,
     count: u8,
-    /// Bitmask by position.
+    /// `reads` and `refused` are bitmasks by position.
     reads: u32,
-    /// Bitmask by position.
     refused: u32,
     first_seq: u64,
     current: Committed,
@@ -208,6 +206,7 @@ impl Operations<'_> {
         let position = self.position;
         self.position += 1;
         let Some(bundle) = &mut self.bundle else {
+            // An unbundled entry is its own only operation.
             return if position == whole.part.position {
                 Some(whole)
             } else {
@@ -219,14 +218,14 @@ impl Operations<'_> {
         }
 
         let current = &mut bundle.current;
-        current.entry.read_only = bundle.reads >> position & 1 == 1;
+        current.entry.read_only = (bundle.reads >> position) & 1 == 1;
         current.part = Part {
             position,
             is_last: position + 1 == bundle.count,
         };
 
         let request = &mut current.entry.request;
-        request.is_refused = bundle.refused >> position & 1 == 1;
+        request.is_refused = (bundle.refused >> position) & 1 == 1;
         if let Some(item) = bundle.items.next()
             && let Some(session) = &mut request.session
         {

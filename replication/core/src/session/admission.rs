@@ -1,5 +1,3 @@
-//! Results of session table lookups.
-
 use bytes::Bytes;
 use r2p2::wire::ReplyStatus;
 

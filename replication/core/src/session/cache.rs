@@ -25,6 +25,8 @@ const HEAD_LEN: usize = 7;
 /// Size limit of a run with several replies, because trimming one copies the rest.
 const RUN_BYTES_MAX: usize = 2048;
 
+const REPLY_HASH_TAG: u64 = 3;
+
 /// The cached replies of all sessions in log order, with memory use tracked per client key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
@@ -34,7 +36,6 @@ pub(super) struct ReplyCache {
     buffer: Vec<u8>,
     len: usize,
     bytes: Shares,
-    /// Wrapping sum of the hashes of all replies.
     sum: u64,
     hasher: BodyHasher,
 }
@@ -42,7 +43,7 @@ pub(super) struct ReplyCache {
 /// Memoizes the hash of the last short body, since most writes get a reply like "OK".
 #[derive(Clone, Debug, Default)]
 struct BodyHasher {
-    /// A 1 byte followed by the body, as an integer; initially 0.
+    /// The body's bytes after a leading 1, which encodes its length. Initially 0.
     last_packed: u64,
     last_hash: u64,
 }
@@ -65,7 +66,6 @@ impl BodyHasher {
     }
 }
 
-/// An executed write, and the status of its reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Written {
     pub(super) client: u64,
@@ -78,7 +78,7 @@ impl Written {
     #[inline(always)]
     fn hash(&self, body_hash: u64) -> u64 {
         mix(&[
-            3,
+            REPLY_HASH_TAG,
             self.client,
             self.seq,
             self.index,
@@ -95,11 +95,9 @@ struct Run {
     index: LogIndex,
     /// The seq that the replies' offsets are relative to.
     base: u64,
-    /// Sum of the replies' hashes.
     sum: u64,
     /// The session's client key.
     owner: u32,
-    /// Offset of the last reply.
     last: u16,
     count: u16,
     replies: SmallBytes,
@@ -119,6 +117,7 @@ impl ReplyCache {
         self.sum = self.sum.wrapping_add(hash);
         self.len += 1;
 
+        // Extend the open run if the reply belongs to the same entry and fits.
         let mut new_run = None;
         let offset = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
             && run.index == write.index
@@ -164,6 +163,7 @@ impl ReplyCache {
     /// Moves the open run out of `buffer` into an allocation of its exact size.
     fn close(&mut self) {
         let Some(open) = self.open.take() else { return };
+        // An oversized run takes over the buffer, to avoid copying it.
         self.runs.get_mut(open).replies = match self.buffer.len() {
             ..=RUN_BYTES_MAX => SmallBytes::new(&self.buffer),
             _ => SmallBytes::Long(std::mem::take(&mut self.buffer).into_boxed_slice().into()),
@@ -192,16 +192,17 @@ impl ReplyCache {
         None
     }
 
+    /// Like [`trim`](Self::trim), for a run in which some replies remain.
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
         self.close();
 
         let mut count = 0;
         let mut len = 0;
         let mut sum = 0_u64;
-        let mut first = 0;
+        let mut first_remaining = 0;
         for (write, body) in self.replies_of(handle) {
-            first = write.seq;
-            if first > seq {
+            first_remaining = write.seq;
+            if first_remaining > seq {
                 break;
             }
             count += 1;
@@ -215,10 +216,9 @@ impl ReplyCache {
         run.replies = SmallBytes::new(&run.replies[len..]);
         let owner = run.owner;
         self.forget(owner, count, len, sum);
-        first
+        first_remaining
     }
 
-    /// Deducts `count` replies, which occupied `len` bytes of a run, from the totals.
     fn forget(&mut self, owner: u32, count: u16, len: usize, sum: u64) {
         let count = usize::from(count);
         self.bytes
@@ -286,20 +286,21 @@ impl ReplyCache {
         self.runs.front()
     }
 
-    /// Chooses the run whose first reply to evict in favor of a new one for `owner`, such that no
-    /// key can displace another (docs/internals/protocol/keys.md).
+    /// Chooses the run whose first reply to evict for a new one from `owner`, or `None` if the new
+    /// reply should go uncached.
     ///
-    /// We prefer an old reply from a *heavy* key, one that uses at least the average amount of
-    /// memory. Failing that, we take the oldest, unless `owner` is heavy itself and goes uncached.
+    /// So that no key can displace another, we prefer an old reply from a *heavy* key, which uses
+    /// at least the average amount of memory (docs/internals/protocol/keys.md).
     pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
-        let mut seen = 0;
-        let mut oldest = self.runs.handles().take_while(|handle| {
-            let before = seen;
-            seen += usize::from(self.runs.get(*handle).count);
-            before < EVICTION_SCAN_MAX
-        });
-        if let Some(heavy) = oldest.find(|handle| self.bytes.is_heavy(self.owner_of(*handle))) {
-            return Some(heavy);
+        let mut scanned_replies = 0;
+        for handle in self.runs.handles() {
+            if scanned_replies >= EVICTION_SCAN_MAX {
+                break;
+            }
+            if self.bytes.is_heavy(self.owner_of(handle)) {
+                return Some(handle);
+            }
+            scanned_replies += usize::from(self.runs.get(handle).count);
         }
 
         let oldest = self.oldest()?;
@@ -329,7 +330,6 @@ impl ReplyCache {
             .flat_map(|handle| self.replies_of(handle))
     }
 
-    /// Writes the reply count, then each reply in the format of [`parse_reply`].
     pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         write_u64s(to, [self.len() as u64])?;
         for (write, body) in self.replies() {
@@ -377,13 +377,11 @@ impl ReplyCache {
     }
 }
 
-/// Bytes charged for caching a reply.
 #[inline]
 pub(super) fn cost(body: &[u8]) -> usize {
     body.len() + REPLY_COST
 }
 
-/// Decodes one reply from an untrusted snapshot.
 pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8>), SnapshotError> {
     let client = from.u64()?;
     let seq = from.u64()?;

@@ -10,6 +10,8 @@ use super::fields::{FieldReader, write_u64s};
 use crate::mixing::mix;
 use crate::service::{ClientHello, Descriptor, Fit};
 
+const HASH_TAG: u64 = 7;
+
 /// The default is that of a client that declares neither a service name nor types.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Compatibility {
@@ -93,7 +95,7 @@ impl Compatibility {
     /// The compatibility after an upgrade to `new`, or `None` if the fingerprint isn't enough to
     /// tell and the client must open a new session.
     pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
-        // A service's name never changes.
+        // A client without schemas was only checked by service name, which never changes.
         if self.fingerprint == 0 || change == Change::Same {
             return Some(self);
         }
@@ -122,12 +124,11 @@ impl Compatibility {
         self.verdict == Verdict::Foreign
     }
 
-    /// This session's contribution to the table hash.
     pub(super) fn hash(self, client: u64) -> u64 {
         if self == Self::default() {
             0
         } else {
-            mix(&[7, client, self.verdict as u64, self.fingerprint])
+            mix(&[HASH_TAG, client, self.verdict as u64, self.fingerprint])
         }
     }
 

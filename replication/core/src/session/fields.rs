@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 
 use super::SnapshotError;
 
+const PREALLOCATION_MAX: u64 = 64 << 10;
+
 /// Reads the fields of one untrusted section.
 pub(crate) struct FieldReader<'a> {
     from: io::Take<&'a mut dyn Read>,
@@ -12,7 +14,6 @@ pub(crate) struct FieldReader<'a> {
 }
 
 impl<'a> FieldReader<'a> {
-    /// Reads the next `len` bytes of `from`.
     pub(crate) fn new(from: &'a mut dyn Read, len: u64) -> Self {
         Self {
             from: from.take(len),
@@ -44,11 +45,10 @@ impl<'a> FieldReader<'a> {
         Ok(bytes)
     }
 
-    /// The inverse of [`write_body`].
     pub(crate) fn body(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let len = self.u64()?;
-        // Don't trust the length for the allocation.
-        let mut body = Vec::with_capacity(len.min(64 << 10) as usize);
+        // The length is untrusted, so cap the initial allocation.
+        let mut body = Vec::with_capacity(len.min(PREALLOCATION_MAX) as usize);
         (&mut self.from)
             .take(len)
             .read_to_end(&mut body)
@@ -85,7 +85,6 @@ pub(crate) fn write_u64s(
     Ok(())
 }
 
-/// Writes `body` with a length prefix.
 pub(crate) fn write_body(to: &mut dyn Write, body: &[u8]) -> io::Result<()> {
     write_u64s(to, [body.len() as u64])?;
     to.write_all(body)

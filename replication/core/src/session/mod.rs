@@ -37,11 +37,14 @@ use owners::Owners;
 pub use snapshot_error::SnapshotError;
 use window::{Place, Window};
 
-/// How many of the oldest sessions or replies are considered for eviction.
 const EVICTION_SCAN_MAX: usize = 64;
 
-/// Version of the [`SessionTable::snapshot`] format.
 const FORMAT: u16 = 3;
+
+const SESSION_HASH_TAG: u64 = 1;
+const EXECUTED_HASH_TAG: u64 = 2;
+const ANONYMOUS_HASH_TAG: u64 = 4;
+const REFUSED_HASH_TAG: u64 = 8;
 
 /// Session table counters. They aren't replicated, and restart from 0 after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -69,16 +72,13 @@ pub struct SessionTable {
     time: Instant,
     by_client: BTreeMap<u64, Handle>,
     owners: Owners,
-    /// Sessions that only deduplicate and are hidden from the service. Small enough to check on
-    /// every request.
+    /// Sessions hidden from the service. Small enough to check on every request.
     anonymous: BTreeSet<u64>,
     /// Least recently used first.
     sessions: OrderedSlab<SessionState>,
     cache: ReplyCache,
     own_expiries: OwnExpiries,
-    /// Closed sessions not yet returned by [`SessionTable::take_ended`].
     ended: VecDeque<(u64, SessionEnd)>,
-    /// Sum of the hashes of all sessions and their executed seqs.
     sum: u64,
     counters: SessionCounters,
 }
@@ -91,7 +91,6 @@ struct SessionState {
     used_time: Instant,
     /// The client key that opened the session.
     owner: u32,
-    /// Source of the latest request.
     address: Address,
     opened: Instant,
     /// The client's own timeout, or zero to use the cluster's.
@@ -108,14 +107,12 @@ struct SessionState {
     compatibility: Compatibility,
 }
 
-/// One of a session's runs in the [`ReplyCache`].
 #[derive(Clone, Copy, Debug)]
 struct RunRef {
     first_seq: u64,
     handle: Handle,
 }
 
-/// The entry that last used a session.
 #[derive(Clone, Copy, Debug)]
 struct LastUse {
     index: LogIndex,
@@ -123,10 +120,7 @@ struct LastUse {
 }
 
 impl SessionTable {
-    /// Creates an empty table.
-    ///
-    /// # Panics
-    /// If `sessions_max` or `seq_window` is 0.
+    /// Creates an empty table. Panics if `sessions_max` or `seq_window` is 0.
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         assert!(limits.sessions_max >= 1, "sessions_max must be at least 1");
@@ -147,8 +141,6 @@ impl SessionTable {
     }
 
     /// Advances the log time, expiring sessions, and returns it. It never goes backwards.
-    ///
-    /// [`open`](Self::open) and [`admit`](Self::admit) call this implicitly.
     #[inline]
     pub fn advance(&mut self, time: Instant) -> Instant {
         // Entries in a batch share a timestamp.
@@ -162,9 +154,8 @@ impl SessionTable {
     fn expire(&mut self) {
         // Apart from those with their own timeout, sessions expire in LRU order.
         while let Some(handle) = self.sessions.front() {
-            let is_in_use =
-                self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
-            if is_in_use {
+            let idle_time = self.time.since(self.sessions.get(handle).used_time);
+            if idle_time < self.limits.session_expiry {
                 break;
             }
             self.end(handle, SessionEnd::Expired);
@@ -172,8 +163,8 @@ impl SessionTable {
         }
 
         if self.own_expiries.may_be_due(self.time) {
-            let end_of = |client| own_deadline(&self.by_client, &self.sessions, client);
-            for client in self.own_expiries.take_expired(self.time, end_of) {
+            let expiry_of = |client| own_deadline(&self.by_client, &self.sessions, client);
+            for client in self.own_expiries.take_expired(self.time, expiry_of) {
                 self.end(self.by_client[&client], SessionEnd::Expired);
                 self.counters.expired += 1;
             }
@@ -181,9 +172,7 @@ impl SessionTable {
     }
 
     /// Opens a session that only client key `owner` may use, and returns its id, which is `index`.
-    ///
-    /// # Panics
-    /// If entries arrive out of order.
+    /// Panics if entries arrive out of order.
     pub fn open(&mut self, index: LogIndex, time: Instant, address: Address, owner: u32) -> u64 {
         self.advance(time);
         let newest = self
@@ -248,7 +237,6 @@ impl SessionTable {
         session.compatibility = compatibility;
     }
 
-    /// Returns the default if the session isn't open.
     pub(crate) fn compatibility(&self, client: u64) -> Compatibility {
         match self.by_client.get(&client) {
             Some(handle) => self.sessions.get(*handle).compatibility,
@@ -256,8 +244,8 @@ impl SessionTable {
         }
     }
 
-    /// Rechecks each client against the `new` version, closing sessions that can't be decided.
-    /// Returns those that are compatible for the first time, oldest first.
+    /// Rechecks each client against the `new` version, closing sessions whose compatibility can't
+    /// be determined. Returns the newly compatible ones, oldest first.
     pub(crate) fn change_version(&mut self, previous: &Descriptor, new: &Descriptor) -> Vec<u64> {
         let change = Change::between(previous, new);
         let mut newly_compatible = Vec::new();
@@ -297,13 +285,13 @@ impl SessionTable {
     /// Chooses a session to evict to make room for one from `owner`.
     ///
     /// The victim comes from a key with the most sessions, preferably `owner`, so that no key can
-    /// push out another that has fewer (docs/internals/protocol/keys.md). We take the least
-    /// recently used, or the key's oldest if the bounded search finds none.
+    /// push out one that has fewer (docs/internals/protocol/keys.md). It is that key's least
+    /// recently used session, or its oldest if the bounded search finds none.
     fn victim(&self, owner: u32) -> Option<Handle> {
-        let (most, oldest) = self.owners.most()?;
+        let (highest_count, fallback) = self.owners.most()?;
         let mut candidates = self.sessions.iter().take(EVICTION_SCAN_MAX);
 
-        let client = if self.owners.count(owner) >= most {
+        let client = if self.owners.count(owner) >= highest_count {
             // The new session would put this key in the lead.
             match candidates.find(|session| session.owner == owner) {
                 Some(session) => session.client,
@@ -311,8 +299,8 @@ impl SessionTable {
             }
         } else {
             candidates
-                .find(|session| self.owners.count(session.owner) == most)
-                .map_or(oldest, |session| session.client)
+                .find(|session| self.owners.count(session.owner) == highest_count)
+                .map_or(fallback, |session| session.client)
         };
         self.by_client.get(&client).copied()
     }
@@ -339,7 +327,7 @@ impl SessionTable {
         }
     }
 
-    /// The per-entry half of [`admit`](Self::admit). It must come first, because a request may
+    /// The per-entry half of [`admit`](Self::admit). Must run first, because a request may
     /// acknowledge its own seq.
     pub(crate) fn enter(
         &mut self,
@@ -389,10 +377,7 @@ impl SessionTable {
 
     /// Caches the reply to a write executed at `index`, evicting older replies if necessary.
     ///
-    /// Returns the reply's hash if it was cached, to save the caller from hashing it again.
-    ///
-    /// # Panics
-    /// If this write isn't the last operation admitted.
+    /// Must directly follow the write's admission. Returns the reply's hash if it was cached.
     pub fn record(
         &mut self,
         client: u64,
@@ -442,9 +427,8 @@ impl SessionTable {
             self.sum = self.sum.wrapping_add(refused_hash(client, seq));
         }
 
-        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max
-            && !self.evict_for(owner, cost(body))
-        {
+        let is_full = self.cache.bytes() + cost(body) > self.limits.cache_bytes_max;
+        if is_full && !self.evict_for(owner, cost(body)) {
             return None;
         }
 
@@ -474,8 +458,8 @@ impl SessionTable {
     /// Caches a reply and returns its hash. Replies must be added in log order.
     #[inline(always)]
     fn cache_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
-        let (hash, new) = self.cache.push(write, owner, body);
-        if let Some(run) = new {
+        let (hash, new_run) = self.cache.push(write, owner, body);
+        if let Some(run) = new_run {
             self.sessions.get_mut(session).insert_run(write.seq, run);
         }
         hash
@@ -493,7 +477,6 @@ impl SessionTable {
         session.trim(position, seq, &mut self.cache);
     }
 
-    /// What is still known about the outcome of the already processed write `seq`.
     #[cold]
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
@@ -517,6 +500,7 @@ impl SessionTable {
             return false;
         };
         if !mutated!(KeepAliveIgnored) {
+            // A `first_unacked` of 0 acknowledges nothing.
             self.touch(handle, index, 0, address);
         }
         true
@@ -563,14 +547,14 @@ impl SessionTable {
 
     /// The log time at which the next session expires, unless it is used again.
     pub fn next_expiry(&mut self) -> Option<Instant> {
-        let own = self
+        let custom_expiry = self
             .own_expiries
             .next(|client| own_deadline(&self.by_client, &self.sessions, client));
-        let oldest = self
+        let default_expiry = self
             .sessions
             .front()
             .map(|handle| self.sessions.get(handle).used_time + self.limits.session_expiry);
-        own.into_iter().chain(oldest).min()
+        custom_expiry.into_iter().chain(default_expiry).min()
     }
 
     /// Looks up an operation on behalf of client key `owner`, without modifying the table.
@@ -602,7 +586,6 @@ impl SessionTable {
             && session.compatibility.is_compatible()
     }
 
-    /// The sender of an admitted request, as the service sees it.
     #[inline]
     pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
         let client = request
@@ -618,10 +601,10 @@ impl SessionTable {
         }
     }
 
-    /// The session check for direct reads, which bypass [`admit`](Self::admit).
+    /// Whether a direct read, which bypasses [`admit`](Self::admit), may execute.
     ///
-    /// The session must be open, because the service may authorize by client id, and compatible. It
-    /// also must not have recorded this seq: if an earlier version refused it, that refusal stands.
+    /// The session must be compatible, and open because the service may authorize by client id. It
+    /// must not have recorded this seq, since a refusal by an earlier version still stands.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else {
             return true;
@@ -635,7 +618,6 @@ impl SessionTable {
             && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
     }
 
-    /// Whether the client asked for its session to be hidden from the service.
     #[inline]
     pub(crate) fn is_anonymous(&self, client: u64) -> bool {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
@@ -688,11 +670,8 @@ impl SessionTable {
         self.time
     }
 
-    /// Changes the limits, evicting any excess immediately. Changing `seq_window` closes all
-    /// sessions.
-    ///
-    /// # Panics
-    /// If `sessions_max` or `seq_window` is 0.
+    /// Changes the limits, which must be nonzero, and evicts any excess. Changing `seq_window`
+    /// closes all sessions.
     pub fn set_limits(&mut self, limits: SessionLimits) {
         assert!(
             limits.sessions_max >= 1 && limits.seq_window >= 1,
@@ -741,14 +720,10 @@ impl SessionTable {
         &self.counters
     }
 
-    /// Finds a session, provided that it was opened with client key `owner`.
     fn find(&self, client: u64, owner: u32) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
-        if guard!(
-            "session-of-other-key",
-            self.sessions.get(handle).owner != owner
-        ) && !mutated!(SessionsOfOthersUsed)
-        {
+        let has_other_owner = self.sessions.get(handle).owner != owner;
+        if guard!("session-of-other-key", has_other_owner) && !mutated!(SessionsOfOthersUsed) {
             return None;
         }
         Some(handle)
@@ -778,16 +753,15 @@ impl SessionTable {
         }
         session.rehash(&mut self.sum);
 
-        while session
-            .runs
-            .front()
-            .is_some_and(|run| run.first_seq < first_unacked)
+        while let Some(oldest) = session.runs.front()
+            && oldest.first_seq < first_unacked
         {
             session.trim(0, first_unacked - 1, &mut self.cache);
         }
         self.sessions.move_to_back(handle);
     }
 
+    /// Removes a session and its cached replies, and queues the notification for the service.
     fn end(&mut self, handle: Handle, reason: SessionEnd) {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
@@ -828,7 +802,6 @@ impl SessionTable {
         bytes
     }
 
-    /// Streams the bytes of [`SessionTable::snapshot`].
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&FORMAT.to_be_bytes())?;
         write_u64s(to, [self.time.as_nanos(), self.sessions.len() as u64])?;
@@ -856,19 +829,12 @@ impl SessionTable {
         write_u64s(to, [self.hash()])
     }
 
-    /// Decodes an untrusted [`SessionTable::snapshot`] that was taken under `limits`.
-    ///
-    /// # Errors
-    /// If the snapshot is truncated, corrupt or in another format version.
-    ///
-    /// # Panics
-    /// If `sessions_max` or `seq_window` is 0.
+    /// Decodes and validates an untrusted [`SessionTable::snapshot`] taken under `limits`.
     pub fn restore(limits: SessionLimits, mut from: &[u8]) -> Result<Self, SnapshotError> {
         let len = from.len() as u64;
         Self::read(limits, &mut FieldReader::new(&mut from, len))
     }
 
-    /// Like [`SessionTable::restore`], but from a stream.
     pub(crate) fn read(
         limits: SessionLimits,
         from: &mut FieldReader<'_>,
@@ -883,18 +849,18 @@ impl SessionTable {
 
         let mut table = Self::new(limits);
         table.time = Instant::from_nanos(from.u64()?);
-        let mut newest = LastUse {
+        let mut last_use = LastUse {
             index: 0,
             time: Instant::ZERO,
         };
         for _ in 0..from.u64()? {
-            newest = table.restore_session(from, newest)?;
+            last_use = table.restore_session(from, last_use)?;
         }
 
-        let mut newest = 0;
+        let mut last_index = 0;
         let mut restored = BTreeSet::new();
         for _ in 0..from.u64()? {
-            newest = table.restore_reply(from, newest, &mut restored)?;
+            last_index = table.restore_reply(from, last_index, &mut restored)?;
         }
 
         // The hash catches any remaining inconsistency.
@@ -912,11 +878,12 @@ impl SessionTable {
         Ok(table)
     }
 
-    /// Decodes and adds a session, returning its last use, which must not precede `newest`.
+    /// Decodes and adds a session. Returns its last use, which must not precede the `previous`
+    /// one's.
     fn restore_session(
         &mut self,
         from: &mut FieldReader<'_>,
-        newest: LastUse,
+        previous: LastUse,
     ) -> Result<LastUse, SnapshotError> {
         let client = from.u64()?;
         let owner = from.u32()?;
@@ -937,12 +904,9 @@ impl SessionTable {
                 "a session was used before it was opened",
             ));
         }
-        if client == 0
-            || used.index < client
-            || used.index < newest.index
-            || used.time < newest.time
-            || used.time > self.time
-        {
+        let is_index_valid = client != 0 && used.index >= client && used.index >= previous.index;
+        let is_time_valid = (previous.time..=self.time).contains(&used.time);
+        if !is_index_valid || !is_time_valid {
             return Err(SnapshotError::Damaged(
                 "a session's last use is out of order",
             ));
@@ -974,19 +938,18 @@ impl SessionTable {
         Ok(used)
     }
 
-    /// Decodes and caches a reply, returning its index, which must be at least `newest`. `restored`
-    /// collects session ids and seqs to detect duplicates.
+    /// Decodes and caches a reply, and returns its index. `restored` detects duplicates.
     fn restore_reply(
         &mut self,
         from: &mut FieldReader<'_>,
-        newest: LogIndex,
+        previous_index: LogIndex,
         restored: &mut BTreeSet<(u64, u64)>,
     ) -> Result<LogIndex, SnapshotError> {
         let (write, body) = cache::parse_reply(from)?;
         let Written {
             client, seq, index, ..
         } = write;
-        if index < newest.max(1) {
+        if index < previous_index.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
         if self.cache.bytes() + cost(&body) > self.limits.cache_bytes_max {
@@ -1012,10 +975,10 @@ impl SessionTable {
     /// Checks the limits, indices and incremental hash, returning the first violated invariant.
     pub fn check(&self) -> Result<(), String> {
         self.cache.check()?;
-        let fits = self.len() <= self.limits.sessions_max
+        let is_within_limits = self.len() <= self.limits.sessions_max
             && self.cached_bytes() <= self.limits.cache_bytes_max;
         invariant!(
-            fits,
+            is_within_limits,
             "the sessions and their cached replies are within the limits"
         );
 
@@ -1155,7 +1118,6 @@ impl SessionState {
         session
     }
 
-    /// Marks an admitted `seq` as refused. `width` is the size of the window.
     #[cold]
     fn mark_refused(&mut self, seq: u64, width: u64) {
         let refused = self
@@ -1204,7 +1166,7 @@ impl SessionState {
             .fold(0, u64::wrapping_add)
     }
 
-    /// A miss scans all of the session's earlier runs, of which there are fewer than `seq_window`.
+    /// Looks up the cached reply to `seq`. A miss scans fewer than `seq_window` runs.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let end = self.runs.partition_point(|run| run.first_seq <= seq);
         self.runs
@@ -1245,7 +1207,6 @@ impl SessionState {
         }
     }
 
-    /// Recomputes `hash` and updates the table's `sum` to match.
     fn rehash(&mut self, sum: &mut u64) {
         let before = self.hash;
         self.hash = self.compute_hash();
@@ -1258,7 +1219,7 @@ impl SessionState {
             ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
         let origin = address ^ lifetime ^ u64::from(self.owner).rotate_left(48);
         mix(&[
-            1,
+            SESSION_HASH_TAG,
             self.client,
             self.used_index,
             self.used_time.as_nanos(),
@@ -1307,14 +1268,14 @@ pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
 }
 
 fn anonymous_hash(client: u64) -> u64 {
-    mix(&[4, client])
+    mix(&[ANONYMOUS_HASH_TAG, client])
 }
 
 fn refused_hash(client: u64, seq: u64) -> u64 {
-    mix(&[8, client, seq])
+    mix(&[REFUSED_HASH_TAG, client, seq])
 }
 
 #[inline]
 fn executed_hash(client: u64, seq: u64) -> u64 {
-    mix(&[2, client, seq])
+    mix(&[EXECUTED_HASH_TAG, client, seq])
 }

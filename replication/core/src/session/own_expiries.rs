@@ -1,12 +1,10 @@
-//! Expiry of sessions with a client-chosen timeout.
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 
 /// Lower bounds on the expiry of sessions with their own timeout, which don't expire in LRU order.
 ///
-/// To keep requests cheap, a bound is only refreshed once it has passed. The `end_of` callbacks
+/// To keep requests cheap, a bound is only refreshed once it has passed. The `expiry_of` callbacks
 /// return a session's actual expiry, or `None` if it has closed.
 ///
 /// Bounds may differ between replicas, so they must never affect the result: sessions expire in the
@@ -17,15 +15,20 @@ pub(super) struct OwnExpiries {
 }
 
 impl OwnExpiries {
-    pub(super) fn insert(&mut self, client: u64, end: Instant) {
-        self.bounds.insert((end, client));
+    pub(super) fn insert(&mut self, client: u64, expiry: Instant) {
+        self.bounds.insert((expiry, client));
     }
 
-    /// Drops the bounds of closed sessions once they dominate. They would otherwise stay until they
-    /// expire, which could be years away.
-    pub(super) fn prune(&mut self, open: usize, end_of: impl Fn(u64) -> Option<Instant>) {
-        if self.bounds.len() > 2 * open {
-            self.bounds.retain(|(_, client)| end_of(*client).is_some());
+    /// Drops the bounds of closed sessions once they outnumber the open ones, since they could
+    /// otherwise stay for years.
+    pub(super) fn prune(
+        &mut self,
+        open_sessions: usize,
+        expiry_of: impl Fn(u64) -> Option<Instant>,
+    ) {
+        if self.bounds.len() > 2 * open_sessions {
+            self.bounds
+                .retain(|(_, client)| expiry_of(*client).is_some());
         }
     }
 
@@ -37,15 +40,15 @@ impl OwnExpiries {
     pub(super) fn take_expired(
         &mut self,
         now: Instant,
-        end_of: impl Fn(u64) -> Option<Instant>,
+        expiry_of: impl Fn(u64) -> Option<Instant>,
     ) -> Vec<u64> {
         let mut expired = Vec::new();
         while self.may_be_due(now)
             && let Some((_, client)) = self.bounds.pop_first()
         {
-            match end_of(client) {
-                Some(end) if end > now => self.insert(client, end),
-                Some(end) => expired.push((end, client)),
+            match expiry_of(client) {
+                Some(expiry) if expiry > now => self.insert(client, expiry),
+                Some(expiry) => expired.push((expiry, client)),
                 None => {}
             }
         }
@@ -54,18 +57,17 @@ impl OwnExpiries {
         expired.into_iter().map(|(_, client)| client).collect()
     }
 
-    /// Checks the bounds against `ends`, the sessions' ids and actual expiry times.
     pub(super) fn check(
         &self,
-        mut ends: impl Iterator<Item = (u64, Instant)>,
+        mut expiries: impl Iterator<Item = (u64, Instant)>,
     ) -> Result<(), String> {
         let bounds: BTreeMap<u64, Instant> = self
             .bounds
             .iter()
             .map(|(bound, client)| (*client, *bound))
             .collect();
-        let are_bounded =
-            ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
+        let are_bounded = expiries
+            .all(|(client, expiry)| bounds.get(&client).is_some_and(|bound| *bound <= expiry));
         invariant!(
             are_bounded,
             "each session with its own expiry time is looked at by its end"
@@ -74,17 +76,17 @@ impl OwnExpiries {
     }
 
     /// The earliest actual expiry. Refreshes stale bounds along the way.
-    pub(super) fn next(&mut self, end_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
+    pub(super) fn next(&mut self, expiry_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
         loop {
             let &(bound, client) = self.bounds.first()?;
-            let end = end_of(client);
-            if end == Some(bound) {
-                return end;
+            let expiry = expiry_of(client);
+            if expiry == Some(bound) {
+                return expiry;
             }
 
             self.bounds.pop_first();
-            if let Some(end) = end {
-                self.insert(client, end);
+            if let Some(expiry) = expiry {
+                self.insert(client, expiry);
             }
         }
     }

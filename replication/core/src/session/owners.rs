@@ -1,5 +1,3 @@
-//! Open sessions by client key.
-
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
@@ -54,7 +52,6 @@ impl Owners {
         Ok(())
     }
 
-    /// The key's oldest session.
     pub(super) fn first(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }

@@ -1,5 +1,3 @@
-//! Snapshot decoding errors.
-
 use thiserror::Error;
 
 /// Why a snapshot couldn't be decoded.

@@ -1,5 +1,3 @@
-//! A sliding bitmap of executed sequence numbers.
-
 /// The executed seqs in `first..first + width`.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
@@ -11,7 +9,6 @@ pub(super) struct Window {
     words: Box<[u64]>,
 }
 
-/// Where a seq lies relative to a [`Window`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
     Below,
@@ -79,7 +76,6 @@ impl Window {
         self.first = self.first.max(first);
     }
 
-    /// The executed seqs, in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
         seqs.filter(|&seq| self.contains(seq))
@@ -90,7 +86,6 @@ impl Window {
         self.executed
     }
 
-    /// Checks that no stale bits are left in the ring.
     pub(super) fn check(&self) -> Result<(), String> {
         let bits: u64 = self
             .words
@@ -106,8 +101,8 @@ impl Window {
 
     #[inline(always)]
     fn bit(&self, seq: u64) -> (usize, u64) {
-        let at = seq as usize & (self.words.len() * 64 - 1);
-        (at / 64, 1 << (at % 64))
+        let position = seq as usize & (self.words.len() * 64 - 1);
+        (position / 64, 1 << (position % 64))
     }
 }
 

@@ -1,5 +1,3 @@
-//! Streams a snapshot's state directly into a new table file.
-
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -13,24 +11,19 @@ use crate::service::table::layers::Totals;
 use crate::snapshot::SnapshotWanted;
 use crate::storage::StorageError;
 
-/// Bytes buffered between commits.
 const BATCH_BYTES: usize = 8 << 20;
 
 /// An import in progress. Until [`finish`](Self::finish) commits a checkpoint, a restart ignores
 /// the file and dropping the import removes it.
 pub(super) struct Import {
     file: Arc<TableFile>,
-    /// Unparsed input.
     buffer: BytesMut,
-    /// Tables not yet started, or `None` before the header.
     tables_left: Option<u32>,
     tables: Vec<StoredTable>,
-    /// Rows remaining in the current table.
     rows_left: u64,
     last_key: Option<Bytes>,
     batch: Vec<Row>,
     batch_bytes: usize,
-    /// The state that follows the last table.
     rest: PieceWriter,
 }
 
@@ -56,7 +49,6 @@ impl Import {
     }
 
     /// Imports the next bytes of an untrusted state that [has tables](stream::has_tables).
-    /// Malformed input fails with [`StorageError::Damaged`].
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.buffer.extend_from_slice(bytes);
         while self.parse_item()? {
@@ -75,6 +67,7 @@ impl Import {
         self.tables_left == Some(0) && self.rows_left == 0
     }
 
+    /// Buffers the state that follows the tables, and commits its pieces in batches.
     fn push_rest(&mut self) -> Result<(), StorageError> {
         if !self.batch.is_empty() {
             self.flush()?;
@@ -121,6 +114,7 @@ impl Import {
 
             table.totals.add(&key, &value);
             self.rows_left -= 1;
+            // Count the per-row overhead too, so that tiny rows also fill a batch.
             self.batch_bytes += key.len() + value.len() + 2 * size_of::<Row>();
             self.batch.push(Row {
                 table: table.id,
@@ -141,6 +135,7 @@ impl Import {
         } else {
             return Ok(false);
         }
+
         self.buffer.advance(self.buffer.len() - rest.len());
         Ok(true)
     }

@@ -35,7 +35,6 @@ pub(super) struct PieceWriter {
 pub(super) struct Pieces {
     /// In stream order.
     pub(super) hashes: Vec<PieceHash>,
-    /// Length of the state in bytes.
     pub(super) len: u64,
     pub(super) distinct: u64,
     pub(super) distinct_bytes: u64,
@@ -54,7 +53,8 @@ impl PieceWriter {
 
     pub(super) fn push(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let (head, rest) = bytes.split_at(bytes.len().min(PIECE_LEN.end - self.uncut.len()));
+            let space = PIECE_LEN.end - self.uncut.len();
+            let (head, rest) = bytes.split_at(bytes.len().min(space));
             self.uncut.extend_from_slice(head);
             bytes = rest;
 
@@ -93,6 +93,7 @@ impl PieceWriter {
         }
     }
 
+    /// Cuts one piece off the buffered input, and queues it unless it is already stored.
     fn cut(&mut self) {
         let len = first_piece_len(&self.uncut);
         let piece = &self.uncut[..len];
@@ -122,12 +123,16 @@ impl Write for PieceWriter {
     }
 }
 
-/// Within [`PIECE_LEN`], a boundary depends only on the preceding 64 bytes.
+/// Finds the first piece boundary in `bytes` with a rolling gear hash.
 fn first_piece_len(bytes: &[u8]) -> usize {
+    // Each byte is shifted out of the hash after this many more.
+    const HASH_WINDOW: usize = 64;
+
     let mut hash = 0_u64;
-    for (position, &byte) in bytes.iter().enumerate().skip(PIECE_LEN.start - 64) {
+    for (position, &byte) in bytes.iter().enumerate().skip(PIECE_LEN.start - HASH_WINDOW) {
+        // Scramble the byte, in place of FastCDC's table of random numbers.
         let spread = (u64::from(byte) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let gear = (spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let gear = (spread ^ (spread >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         hash = (hash << 1).wrapping_add(gear);
 
         if position >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS {

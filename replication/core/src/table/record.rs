@@ -19,7 +19,6 @@ const KEY: &[u8] = b"checkpoint";
 /// Stored as the record's first field.
 const FORMAT: u16 = 2;
 
-/// Describes a checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     format: u16,
@@ -30,10 +29,8 @@ pub(super) struct Record {
     meta: Vec<u8>,
     /// In the order in which the service serializes them.
     tables: Vec<StoredTable>,
-    /// The highest table id ever used in the file.
     last_id: TableId,
     pieces: Vec<PieceHash>,
-    /// Total length of the pieces, in bytes.
     state_len: u64,
 }
 
@@ -70,7 +67,7 @@ impl Record {
         let bytes = pieces.distinct_bytes
             + pieces.distinct * size_of::<PieceHash>() as u64
             + encoded.len() as u64;
-        let own = TableSize {
+        let metadata_size = TableSize {
             id: TABLE,
             len: pieces.distinct + 1,
             bytes,
@@ -80,14 +77,14 @@ impl Record {
             len: table.totals.len,
             bytes: table.totals.bytes,
         });
-        batch.retain(&Vec::from_iter(sizes.chain([own])));
+        batch.retain(&Vec::from_iter(sizes.chain([metadata_size])));
 
         let mut changes = pieces.changes.clone();
         changes.insert(KEY.to_vec(), Some(encoded));
         write_pieces(batch, changes)
     }
 
-    /// Returns `None` if the file has no checkpoint.
+    /// Loads the file's checkpoint record, if it has one, and checks its format and owner.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
         let Some(bytes) = version.get(TABLE, KEY)? else {
             return Ok(None);
@@ -140,7 +137,7 @@ impl Record {
         self.last_id
     }
 
-    /// Here `len` is the size of the tables' keys and values.
+    /// Describes the checkpoint. Its `len` only counts the tables' keys and values.
     pub(super) fn info(&self) -> SnapshotInfo {
         let len = self.tables.iter().map(|table| table.totals.bytes).sum();
         SnapshotInfo {

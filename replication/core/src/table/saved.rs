@@ -1,5 +1,3 @@
-//! Handles to committed checkpoints.
-
 use std::io::{self, Read};
 use std::sync::Arc;
 
@@ -45,7 +43,7 @@ impl Saved {
 /// Reads a checkpoint's pieces as one stream. Errors are also reported by
 /// [`Store::check`](super::Store::check).
 pub(crate) struct PieceReader {
-    /// Declared before `saved` so that it's dropped before the file.
+    /// Declared first so that it's dropped before the file.
     version: Arc<dyn Version>,
     saved: Arc<Saved>,
     next: usize,

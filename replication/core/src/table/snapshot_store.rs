@@ -1,5 +1,3 @@
-//! A durable node's [`SnapshotStore`].
-
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -28,12 +26,9 @@ pub struct DurableSnapshotStore {
     incoming: Option<Incoming>,
 }
 
-/// A snapshot that is parsed as it arrives.
 struct Incoming {
     reception: Reception,
-    /// Unparsed chunks by number.
     waiting: BTreeMap<u64, Chunk>,
-    /// The next chunk to parse.
     next: u64,
     hasher: SnapshotHasher,
     target: Target,
@@ -60,7 +55,8 @@ impl DurableSnapshotStore {
         }
     }
 
-    /// Parses buffered chunks up to the first gap.
+    /// Imports the buffered chunks up to the first gap, or hands them to the file store if the
+    /// snapshot has no tables.
     fn parse(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
         while let Some(chunk) = incoming.waiting.get(&incoming.next).cloned() {
             incoming.next += 1;
@@ -69,11 +65,12 @@ impl DurableSnapshotStore {
             let pushed = match &mut incoming.target {
                 Target::Malformed => Ok(()),
                 Target::Tables { import, .. } => import.push(&chunk.bytes),
-                Target::Unknown(start) => {
-                    start.extend_from_slice(&chunk.bytes);
-                    let is_whole = incoming.next == incoming.reception.info().chunks();
+                Target::Unknown(prefix) => {
+                    prefix.extend_from_slice(&chunk.bytes);
+                    let is_last_chunk = incoming.next == incoming.reception.info().chunks();
+                    // The format version after the metadata tells whether there are tables.
                     let parts =
-                        split_meta(start).filter(|(_, state)| state.len() >= size_of::<u16>());
+                        split_meta(prefix).filter(|(_, state)| state.len() >= size_of::<u16>());
                     match parts {
                         Some((meta, state)) if stream::has_tables(state) => {
                             let meta = Bytes::copy_from_slice(meta);
@@ -85,7 +82,7 @@ impl DurableSnapshotStore {
                             };
                             pushed
                         }
-                        None if !is_whole && start.len() < 2 * META_MAX => continue,
+                        None if !is_last_chunk && prefix.len() < 2 * META_MAX => continue,
                         _ => return self.hand_over_to_files(&incoming),
                     }
                 }
@@ -112,8 +109,8 @@ impl DurableSnapshotStore {
 }
 
 /// Splits a snapshot's prefix into metadata and state, once the metadata is complete.
-fn split_meta(start: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = start.split_first_chunk()?;
+fn split_meta(prefix: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = prefix.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)
 }
 
@@ -232,10 +229,8 @@ impl SnapshotStore for DurableSnapshotStore {
         };
 
         let info = incoming.reception.info();
-        if guard!(
-            "tables-not-as-announced",
-            incoming.hasher.finish(info.len) != info.id
-        ) {
+        let is_id_wrong = incoming.hasher.finish(info.len) != info.id;
+        if guard!("tables-not-as-announced", is_id_wrong) {
             return Ok(Sealed::Invalid);
         }
         let Target::Tables { meta, import } = incoming.target else {

@@ -1,5 +1,3 @@
-//! A durable node's checkpoints, and the views that present them as snapshots.
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -20,8 +18,9 @@ use crate::service::table::file::{Base, Directory, TableFile};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
 use crate::storage::StorageError;
 
-/// Rows buffered at a time when a checkpoint writes a whole table.
 const COPIED_ROWS_MAX: usize = 256;
+
+const RESTORE_BUFFER_LEN: usize = 64 << 10;
 
 /// A durable node's on-disk tables. See the [module documentation](super) for the contract.
 ///
@@ -46,7 +45,6 @@ struct Views {
     export: Option<Box<Export>>,
 }
 
-/// Where a checkpoint stores one table.
 struct Placement<'a> {
     image: &'a Image,
     id: TableId,
@@ -56,30 +54,22 @@ struct Placement<'a> {
 
 #[derive(Default)]
 struct State {
-    /// The newest checkpoint.
     saved: Option<Arc<Saved>>,
     /// The file for the next checkpoint, or `None` if it must create one.
     live: Option<Arc<TableFile>>,
-    /// The service's tables that are stored in `live`.
+    /// The service's tables that are stored in the live file.
     tables: BTreeMap<TableId, WeakTable>,
     /// Incremented whenever the whole state is replaced, such as by a snapshot.
     generation: u64,
-    /// The highest file number so far.
     last_number: u64,
-    /// Files left behind by earlier processes, which can be removed.
     leftovers: Vec<u64>,
 }
 
 impl Store {
     /// Finds the newest intact checkpoint in `files` for the boot id `owner`.
     ///
-    /// This reads no rows and removes only unfinished imports. Other files stay until they are
-    /// superseded.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the files can't be opened, are in use, or have an unsupported format. Damaged files
-    /// are logged and skipped.
+    /// Reads no rows and removes only unfinished imports. Damaged files are logged and skipped, but
+    /// it is an error if the files can't be opened, are in use, or have an unsupported format.
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
         numbers.sort_unstable();
@@ -94,11 +84,11 @@ impl Store {
             ..State::default()
         };
 
-        let index =
+        let index_of =
             |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
         for &number in &numbers {
             match Self::load(&directory, number, owner) {
-                Ok(found) if index(&found) >= index(&state.saved) => state.saved = found,
+                Ok(found) if index_of(&found) >= index_of(&state.saved) => state.saved = found,
                 Ok(_) => {}
                 Err(error @ StorageError::Damaged(_)) => {
                     tracing::warn!(
@@ -124,6 +114,7 @@ impl Store {
         }))
     }
 
+    /// Opens table file `number` and returns its checkpoint, if it has one.
     fn load(
         directory: &Arc<Directory>,
         number: u64,
@@ -169,9 +160,6 @@ impl Store {
 
     /// Frees disk space at startup by removing superseded files and
     /// [reclaiming](super::Engine::reclaim) garbage.
-    ///
-    /// # Errors
-    /// Fails if a file can't be removed.
     pub fn reclaim(&self) -> Result<(), StorageError> {
         let Some(saved) = self.state().saved.clone() else {
             return Ok(());
@@ -209,6 +197,7 @@ impl Store {
             return Ok(None);
         }
 
+        // Only pieces that are already in the live file can be reused.
         let live = self.state().live.clone();
         let is_in_live = |saved: &Arc<Saved>| {
             live.as_ref()
@@ -219,10 +208,10 @@ impl Store {
             .as_ref()
             .map_or(&[][..], |saved| saved.record().pieces());
 
-        let mut rest = PieceWriter::new(stored_pieces);
-        let images =
-            write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
-        let pieces = rest.finish();
+        let mut piece_writer = PieceWriter::new(stored_pieces);
+        let images = write_rest(&mut piece_writer)
+            .map_err(|error| StorageError::State(error.to_string()))?;
+        let pieces = piece_writer.finish();
 
         let file = match live {
             Some(file) => file,
@@ -230,7 +219,8 @@ impl Store {
         };
         let mut placements = self.place_tables(&file, &images);
 
-        // The commit may wait for a merge, which frees nothing while these copies pin its input.
+        // The commit may wait for a merge, which can't free disk space while these copies pin its
+        // input.
         for placement in placements.iter().filter(|placement| !placement.is_new) {
             placement.image.copy.write().drop_base();
         }
@@ -260,12 +250,14 @@ impl Store {
             Err(error) => return Err(file.fail(&error)),
         }
 
+        // The changes are now on disk, so the live tables can drop them from memory.
         for Placement { image, id, .. } in &placements {
             image
                 .origin
                 .write()
                 .rebase(&image.copy.read(), Base::new(&file, *id));
         }
+
         let saved = Saved::new(file, record);
         let tables = placements
             .iter()
@@ -292,7 +284,8 @@ impl Store {
             placements.push(Placement { image, id, is_new });
         }
 
-        // The service may still hold a table that's no longer part of its state.
+        // The service may still hold a table that's no longer part of its state, so keep it
+        // readable.
         for table in unused.iter().filter_map(|id| state.tables[id].upgrade()) {
             table.write().pin();
         }
@@ -300,6 +293,7 @@ impl Store {
         placements
     }
 
+    /// Writes a table's changes to `batch`, or all of its rows if it is new to the file.
     fn write_table(
         &self,
         batch: &mut dyn Batch,
@@ -310,10 +304,10 @@ impl Store {
             return batch.write(placement.id, &mut table.read().changes());
         }
 
-        let mut pairs = table.iter().map(|(key, value)| (key.into(), Some(value)));
+        let mut all_rows = table.iter().map(|(key, value)| (key.into(), Some(value)));
         loop {
             // A failed read must not unwind through the engine.
-            let Ok(rows) = catch(|| Vec::from_iter(pairs.by_ref().take(COPIED_ROWS_MAX))) else {
+            let Ok(rows) = catch(|| Vec::from_iter(all_rows.by_ref().take(COPIED_ROWS_MAX))) else {
                 return Err(self.check().expect_err("only a failed read unwinds"));
             };
             if rows.is_empty() {
@@ -323,7 +317,6 @@ impl Store {
         }
     }
 
-    /// Makes `saved` the current checkpoint.
     fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
         let mut state = self.state();
         // Hold on to the old handles, so that no file is closed under the lock.
@@ -340,10 +333,6 @@ impl Store {
     }
 
     /// Checks the next part of the tables for damage, and returns whether that completed a pass.
-    ///
-    /// # Errors
-    ///
-    /// As for [`check`](Self::check).
     pub fn scrub(&self) -> Result<bool, StorageError> {
         let file = match &self.state().saved {
             Some(saved) => Arc::clone(saved.file()),
@@ -372,6 +361,7 @@ impl Store {
             .or(newest.clone());
         self.check()?;
         let saved = saved.expect("the core only resumes from an existing checkpoint");
+
         let is_overwritten = |newest: &Arc<Saved>| {
             Arc::ptr_eq(newest.file(), saved.file())
                 && newest.record().info().index > saved.record().info().index
@@ -396,7 +386,8 @@ impl Store {
         let mut state = self.state();
         state.generation += 1;
         state.tables = BTreeMap::new();
-        let _closed_without_the_lock = state.live.take();
+        // Close the file only after releasing the lock.
+        let _old_live = state.live.take();
         drop(state);
     }
 
@@ -413,7 +404,6 @@ impl Store {
         Ok(file)
     }
 
-    /// Removes the files that earlier processes left behind or set aside.
     fn remove_leftovers(&self) -> Result<(), StorageError> {
         let files = &self.directory.files;
         let leftovers = std::mem::take(&mut self.state().leftovers);
@@ -421,7 +411,7 @@ impl Store {
             files.remove(number)?;
         }
 
-        // If this process has set a file aside, that's why it is stopping, so keep the file.
+        // If this process set a file aside as damaged, it is about to stop and must keep that file.
         let _setting_aside = lock(&self.directory.setting_aside);
         self.check()?;
         files.remove_set_aside()
@@ -432,13 +422,12 @@ impl Store {
     }
 }
 
-/// Checkpoints as snapshots, for peers and backups.
 impl Store {
     /// Does one step of exporting the newest checkpoint. Errors are fatal, as for
     /// [`check`](Self::check).
     pub(crate) fn export(&self) -> Result<SnapshotStoreEvent, StorageError> {
-        let running = lock(&self.views).export.take();
-        let export = match running {
+        let in_progress = lock(&self.views).export.take();
+        let export = match in_progress {
             Some(export) => export,
             None => self.begin_export()?,
         };
@@ -542,7 +531,7 @@ impl Store {
         state: &mut dyn Read,
     ) -> Result<SnapshotInfo, StorageError> {
         let mut import = self.begin_import()?;
-        let mut buffer = vec![0; 64 << 10];
+        let mut buffer = vec![0; RESTORE_BUFFER_LEN];
         let unreadable =
             |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
         while let len @ 1.. = state.read(&mut buffer).map_err(unreadable)? {

@@ -25,21 +25,19 @@ pub(super) fn has_tables(state: &[u8]) -> bool {
 }
 
 /// Returns whether `backup`'s state has tables, without consuming it.
-///
-/// # Errors
-/// [`StorageError::Damaged`] if the state can't be read.
 pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
-    let mut start = Vec::new();
-    let read = backup
+    let mut prefix = Vec::new();
+    backup
         .state
         .by_ref()
         .take(size_of_val(&VERSION) as u64)
-        .read_to_end(&mut start);
-    read.map_err(|error| StorageError::Damaged(format!("the backup cannot be read: {error}")))?;
+        .read_to_end(&mut prefix)
+        .map_err(|error| StorageError::Damaged(format!("the backup cannot be read: {error}")))?;
+    let found = has_tables(&prefix);
 
-    let found = has_tables(&start);
+    // Put the bytes back in front of the reader.
     let rest = std::mem::replace(&mut backup.state, Box::new(io::empty()));
-    backup.state = Box::new(Read::chain(io::Cursor::new(start), rest));
+    backup.state = Box::new(Read::chain(io::Cursor::new(prefix), rest));
     Ok(found)
 }
 
@@ -55,21 +53,20 @@ pub(super) fn len_prefix(part: &[u8]) -> [u8; 4] {
     (part.len() as u32).to_be_bytes()
 }
 
-/// A table's encoded size in bytes.
 pub(super) fn len_of(totals: Totals) -> u64 {
+    // The row count takes 8 bytes, and so do each row's two length prefixes.
     8 + 8 * totals.len + totals.bytes
 }
 
 /// Consumes one key and value, or returns `None` if they are incomplete.
 pub(super) fn parse_row<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut part = || {
+    let mut next_field = || {
         let len = from.try_get_u32().ok()?;
         from.split_off(..len as usize)
     };
-    part().zip(part())
+    next_field().zip(next_field())
 }
 
-/// Where a restored snapshot's tables go.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Destination {
     #[default]
@@ -84,7 +81,6 @@ pub(crate) enum Destination {
 
 /// A frozen copy of a table, which another thread can save.
 pub(crate) struct Image {
-    /// The live table.
     pub(super) origin: ByteTable,
     pub(super) copy: ByteTable,
 }
@@ -127,10 +123,10 @@ fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTabl
     let mut last_key = None;
 
     for _ in 0..u64::from_be_bytes(array(from)?) {
-        let mut part =
+        let mut read_field =
             || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
-        let key = part()?;
-        let value = part()?;
+        let key = read_field()?;
+        let value = read_field()?;
 
         match destination {
             Destination::Nowhere => {
@@ -154,15 +150,15 @@ fn read_table(from: &mut dyn Read, destination: &Destination) -> Result<ByteTabl
     Ok(table)
 }
 
-/// Returns a closure that recomputes the tables' totals from the rows actually kept. A no-op except
-/// in a trial load.
+/// Returns a closure that, after a trial load, recomputes the tables' totals from the rows actually
+/// kept.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
-    let counted = match destination {
+    let trial_tables = match destination {
         Destination::Nowhere => tables.iter().map(ByteTable::downgrade).collect(),
         Destination::Memory | Destination::Disk(_) => Vec::new(),
     };
     move || {
-        for table in counted.iter().filter_map(|table| table.upgrade()) {
+        for table in trial_tables.iter().filter_map(|table| table.upgrade()) {
             let mut totals = Totals::default();
             for (key, value) in table.iter() {
                 totals.add(&key, &value);

@@ -77,7 +77,6 @@ impl View {
         }
     }
 
-    /// Returns an independent reader of the same snapshot.
     pub(super) fn reopen(&self) -> Self {
         Self {
             info: self.info,
@@ -96,14 +95,14 @@ impl View {
         &self.saved
     }
 
-    /// Errors are fatal to the node.
+    /// Returns a chunk of the snapshot, generating its block if it isn't cached. Errors are fatal.
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
         let block_number = number / self.block_chunks();
-        let block = match self
+        let cached = self
             .blocks
             .iter()
-            .find(|block| block.number == block_number)
-        {
+            .find(|block| block.number == block_number);
+        let block = match cached {
             Some(cached) => cached.bytes.clone(),
             None => self.make_block(block_number, |_, _, _| ())?,
         };
@@ -136,7 +135,7 @@ impl View {
         let seek_points = &mut self.seek_points;
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         let mut offset = from.offset;
-        let mut next = None;
+        let mut next_block_start = None;
 
         let walked = walk(&self.saved, &*self.version, &from, &mut |item| {
             let start = offset;
@@ -158,15 +157,18 @@ impl View {
             }
 
             if offset > range.end {
-                next = Some(item.seek_point(start));
+                next_block_start = Some(item.seek_point(start));
                 return false;
             }
             true
         });
         walked.map_err(|error| self.saved.file().fail(&error))?;
 
+        // Exactly the last block must reach the end of the stream.
         let is_last = range.end == self.info.len;
-        if bytes.len() as u64 != range.end - range.start || next.is_some() == is_last {
+        let has_expected_len = bytes.len() as u64 == range.end - range.start;
+        let has_more = next_block_start.is_some();
+        if !has_expected_len || has_more == is_last {
             return Err(self.totals_mismatch());
         }
 
@@ -175,12 +177,11 @@ impl View {
         self.blocks.push_front(Block {
             number,
             bytes: bytes.clone(),
-            next: next.unwrap_or_default(),
+            next: next_block_start.unwrap_or_default(),
         });
         Ok(bytes)
     }
 
-    /// The closest known seek point at or before `offset`.
     fn seek(&self, offset: u64) -> &SeekPoint {
         let preceding = self
             .seek_points
@@ -222,7 +223,6 @@ fn head(saved: &Saved) -> Vec<u8> {
 /// A unit of the stream: a header, a row or a piece.
 struct Item<'a> {
     section: usize,
-    /// The key and value, if this is a row.
     row: Option<(&'a [u8], &'a [u8])>,
     /// The encoding, to be concatenated.
     parts: &'a [&'a [u8]],
@@ -258,10 +258,9 @@ fn walk(
         return Ok(());
     }
 
-    for (section, table) in (1..)
-        .zip(record.tables())
-        .skip(from.section.saturating_sub(1))
-    {
+    let tables = (1..).zip(record.tables());
+    for (section, table) in tables.skip(from.section.saturating_sub(1)) {
+        // Resume in the middle of a table, or start with its row count.
         let first_key = if section == from.section {
             from.key.as_deref()
         } else {
@@ -287,10 +286,10 @@ fn walk(
         }
     }
 
-    let first_piece = record.tables().len() + 1;
-    for position in from.section.saturating_sub(first_piece)..record.pieces().len() {
+    let first_piece_section = record.tables().len() + 1;
+    for position in from.section.saturating_sub(first_piece_section)..record.pieces().len() {
         let piece = record.piece(version, position)?;
-        if !visit(Item::raw(first_piece + position, &[&piece])) {
+        if !visit(Item::raw(first_piece_section + position, &[&piece])) {
             break;
         }
     }
@@ -302,7 +301,6 @@ fn walk(
 pub(super) struct Export {
     view: View,
     hasher: SnapshotHasher,
-    /// Per table, for the rows read so far.
     totals: Vec<Totals>,
     next_chunk: u64,
 }
@@ -316,7 +314,6 @@ pub(super) enum Step {
 }
 
 impl Export {
-    /// Has the same requirements as [`View::new`].
     pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
         let totals = vec![Totals::default(); saved.record().tables().len()];
         let view = View::new(saved, 0);
@@ -352,6 +349,7 @@ impl Export {
         })
     }
 
+    /// Checks the rows read against the recorded totals, and returns the view with its id set.
     fn finish(self) -> Result<View, StorageError> {
         let Self {
             mut view,

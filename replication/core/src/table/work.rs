@@ -1,5 +1,3 @@
-//! Executes the core's commands for the snapshot store, the WAL and the table [`Store`].
-
 use super::Store;
 use crate::snapshot::{
     Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
@@ -10,9 +8,8 @@ use crate::storage::{StorageError, Stored, Wal};
 /// node.
 ///
 /// # Errors
-/// Every error is fatal. A full disk while receiving a snapshot is reported as an event instead, as
-/// is a failure to read or scrub a snapshot or the WAL. Running out of file descriptors is always
-/// an error, because the node would mistake the event for damage.
+/// Every error is fatal. A full disk while receiving a snapshot, or a failed read or scrub, is
+/// reported as an event instead.
 pub fn execute_work(
     snapshot_store: &mut dyn SnapshotStore,
     (wal, store): (&mut dyn Wal, Option<&Store>),
@@ -67,6 +64,8 @@ pub fn execute_work(
         return Ok(Some(SnapshotStoreEvent::NotReceived(info)));
     }
 
+    // Running out of file descriptors is an error, because the node would mistake the event for
+    // damage.
     match event? {
         Some(
             SnapshotStoreEvent::Unreadable { error, .. }
@@ -80,9 +79,6 @@ pub fn execute_work(
 
 /// Records the newest intact snapshot or checkpoint in `stored`, along with any newer damaged
 /// snapshots. A checkpoint supersedes all snapshots up to its index.
-///
-/// # Errors
-/// [`StorageError::Version`] if a snapshot is in an unsupported format.
 pub fn load_newest(
     snapshot_store: &mut dyn SnapshotStore,
     store: &Store,
@@ -93,11 +89,10 @@ pub fn load_newest(
 
     let newest_first = snapshot_store.list().into_iter().rev();
     for info in newest_first.take_while(|info| Some(info.index) > checkpoint_index) {
-        // Read rather than scrub, which would bypass the cache and read-ahead just before the
-        // service loads the file.
-        let checked = (0..info.chunks())
+        // Unlike scrubbing, reading warms the cache for the service, which loads the file next.
+        let verified = (0..info.chunks())
             .try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
-        match checked.and_then(|()| snapshot_store.open(info.id)) {
+        match verified.and_then(|()| snapshot_store.open(info.id)) {
             Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
                 tracing::warn!(
                     index = info.index,

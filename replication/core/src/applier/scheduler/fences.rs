@@ -1,4 +1,4 @@
-//! Determines whether an entry in the window might cause a later request to be refused.
+//! Detects entries in the window that might get a later request refused.
 
 use std::collections::VecDeque;
 
@@ -10,22 +10,19 @@ const BUCKETS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Fences {
-    /// Oldest first.
     entries: VecDeque<Fence>,
-    /// Summaries hashed by client id, which avoid most searches of `entries`.
+    /// Per-client summaries, which avoid most searches of `entries`.
     buckets: Box<[Bucket; BUCKETS]>,
 }
 
 #[derive(Debug)]
 struct Fence {
-    /// The operation number.
     number: u64,
     session: Session,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
-    /// Number of the newest operation in this bucket.
     newest: u64,
     /// Requests with a higher seq can't be excluded.
     highest_seq: u64,
@@ -52,7 +49,6 @@ impl Fences {
         self.entries.push_back(Fence { number, session });
     }
 
-    /// Removes the fences up to and including operation `number`.
     pub(super) fn retire(&mut self, number: u64) {
         while let Some(oldest) = self.entries.front()
             && oldest.number <= number
@@ -64,14 +60,17 @@ impl Fences {
     /// Whether an earlier entry has the same seq as `request`, acknowledges it, or closes its
     /// session.
     pub(super) fn exclude(&self, request: Session) -> bool {
-        self.highest(request.client)
-            .is_some_and(|highest| request.seq <= highest)
+        let may_be_excluded = self
+            .highest(request.client)
+            .is_some_and(|highest| request.seq <= highest);
+        may_be_excluded
             && self
                 .entries
                 .iter()
                 .any(|earlier| excludes(&earlier.session, &request))
     }
 
+    /// An upper bound on the seqs of `client` that may be excluded, or `None` if none are.
     fn highest(&self, client: u64) -> Option<u64> {
         let bucket = self.buckets[client as usize % BUCKETS];
         if self.entries.front()?.number > bucket.newest {

@@ -1,5 +1,3 @@
-//! Requests in transit between the applier and its workers.
-
 use std::fmt;
 use std::time::Duration;
 
@@ -18,7 +16,6 @@ use crate::service::{
     Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply, time_use,
 };
 
-/// Larger reply buffers aren't kept for reuse.
 const SPARE_REPLY_MAX: usize = 4096;
 
 /// Identifies a scheduled work item.
@@ -34,7 +31,6 @@ pub struct Job {
     /// The log time at which a time-dependent reply expires.
     expiry: Option<Instant>,
     table_growth: u64,
-    /// `None` for reads.
     meter: Option<Meter>,
 }
 
@@ -49,14 +45,13 @@ pub(super) struct Task {
     pub(super) context: QueryContext,
     /// The request's entry or, for a read without one, the preceding entry.
     pub(super) index: LogIndex,
-    /// `None` unless this node is the replier.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
     pub(super) direct_read: Option<DirectRead>,
     pub(super) local_read: Option<LocalReadId>,
 }
 
 impl Job {
-    /// Reuses the allocations of `spare`, which must have been [cleared](Self::clear).
+    /// Creates a job, reusing the allocations of a [cleared](Self::clear) `spare`.
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let Some(mut job) = spare else {
             return Box::new(Self {
@@ -87,12 +82,12 @@ impl Job {
         let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
         let _metered = self.meter.as_ref().map(Meter::enter);
-        let growth = scope::growth();
+        let growth_before = scope::growth();
 
         let execute =
             || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(execute);
-        self.table_growth = scope::growth() - growth;
+        self.table_growth = scope::growth() - growth_before;
 
         if class == Class::Read {
             // Freeing a view can be slow, so do it on the worker.
@@ -127,8 +122,8 @@ impl Job {
         self.panic.is_some()
     }
 
-    /// Fills in the context from the replicated state. The scheduler only sets the operation
-    /// number, time and caller.
+    /// Completes the context, of which the scheduler only sets the operation number, time and
+    /// caller.
     pub(in crate::applier) fn complete_context(
         &mut self,
         replicated: &mut Replicated,
@@ -153,13 +148,12 @@ impl Job {
             .take_if(|read| read.has_stale_reply(self.expiry))
     }
 
-    /// `false` once the read has been [postponed](Self::take_postponed).
     pub(in crate::applier) fn is_direct_read(&self) -> bool {
         self.task.direct_read.is_some()
     }
 
-    /// Replies if this node is the replier, unless a write panicked or a direct read turns out to
-    /// need a log entry.
+    /// Sends the reply if this node is the replier, unless a write panicked or a direct read needs
+    /// a log entry.
     pub(in crate::applier) fn answer(
         &mut self,
         reply_writer: &mut ReplyWriter,
@@ -192,8 +186,8 @@ impl Job {
             .map(|id| LocalReply::of_request(id, &self.reply))
     }
 
-    /// Returns a write's partitions and records their next timers. `false` for a read, which has
-    /// already released them.
+    /// Gives a write's partitions back to `service` and records their next timers. Returns `false`
+    /// for a read, which has already released them.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
         let Some(loan) = self.task.loan.take() else {
             return false;
@@ -201,7 +195,6 @@ impl Job {
         service.take_back(loan);
 
         // A write that panicked will be skipped, so any timers it cancelled still count.
-
         if !self.has_panicked() {
             for number in self.task.partitions.iter() {
                 service.update_wakeup(number, &mut self.effects.timers);

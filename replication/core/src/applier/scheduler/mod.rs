@@ -9,8 +9,8 @@
 //! 3. Work retires in log order, through the same code as without workers. Only this step updates
 //!    sessions, cached replies, the applier's timers, event numbers and the applied index.
 //!
-//! A write that panics keeps its claim, so any later request that was already answered is
-//! independent of it and gets the same reply once the write is skipped.
+//! A write that panics keeps its claim. Any later request that was already answered is therefore
+//! independent of it, and gets the same reply once the write is skipped.
 //!
 //! The scheduler spawns no threads and reads no clock, and cheap requests bypass it. See
 //! docs/internals/protocol/services.md#parallel-execution.
@@ -52,7 +52,6 @@ const VIEW_ENTRIES_MAX: u64 = 65_536;
 const LONG: Duration = Duration::from_micros(50);
 /// Cost at which using a worker saves more time than the dispatch takes.
 const MEDIUM: Duration = Duration::from_micros(5);
-/// Workers needed before [`MEDIUM`] requests are worth handing off.
 const SEVERAL_WORKERS: usize = 3;
 /// Length at which a chain (requests that all conflict with the first) runs inline, to catch up
 /// without handoffs.
@@ -72,7 +71,6 @@ pub const fn poll_time(workers: usize) -> Duration {
     }
 }
 
-/// How many queued items to search for one that can run in parallel with the current request.
 const LOOKAHEAD: usize = 8;
 
 /// What the driver should do with its oldest pending work.
@@ -111,86 +109,69 @@ pub enum Step {
 pub(super) struct Scheduler {
     me: NodeId,
     workers: usize,
-    /// Cheaper requests never go to a worker.
     cost_min: Duration,
     window: VecDeque<Slot>,
-    /// Ticket of the front of `window`.
     first: Ticket,
-    /// The newest entry seen.
     last: LogPoint,
-    /// Number of the last scheduled operation.
     number: u64,
     fences: Fences,
-    /// Finished jobs whose allocations can be reused.
     #[expect(clippy::vec_box, reason = "the boxes are the allocations being reused")]
     spare: Vec<Box<Job>>,
-    /// Earliest expiry of the sessions opened by entries that are still in the window.
     expiry_of_new: Instant,
     searched: Searched,
-    /// Whether work has retired since the last search, possibly unblocking `searched` slots.
+    /// Whether work has retired since the last search, possibly unblocking skipped slots.
     has_retired: bool,
     views: Vec<ViewRead>,
-    /// Running jobs that cost at least [`LONG`].
     long_jobs: usize,
     /// Whether new work is held back until a chain has drained from the window.
     is_draining: bool,
     /// Upcoming requests already known to conflict with an earlier one, which skip the lookahead.
     known_dependent: usize,
-    /// Whether the next work item is already waiting, so that each wait is counted once.
+    /// Ensures that each stall is counted only once.
     is_stalled: bool,
 }
 
-/// The front of the window that is known to be blocked, which the next search skips.
+/// The blocked prefix of the window, which the next search skips.
 #[derive(Clone, Copy, Debug, Default)]
 struct Searched {
     len: usize,
     claims: Claim,
 }
 
-/// A read that is running on a view of the state.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ViewRead {
     ticket: Ticket,
     at: LogPoint,
 }
 
-/// The applier state that the scheduler borrows for one call.
 pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
     pub(super) applied: LogIndex,
-    /// Number of the last executed operation.
     pub(super) number: u64,
     pub(super) health: &'a Health,
     pub(super) reply_max: usize,
     pub(super) origin: Origin,
 }
 
-/// Work popped from the front of the window.
 pub(super) struct Retired {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) work: Work,
-    /// The client's NAT address, if any.
-    pub(super) translated: Option<Address>,
-    /// Set if the request was run as a job.
+    pub(super) nat_address: Option<Address>,
     pub(super) started: Option<Started>,
 }
 
 pub(super) enum Started {
-    /// A read that has been answered or is still running on a view.
     Read,
     /// A write that finished or panicked. The job holds its reply, timers and events.
     Write(Box<Job>),
 }
 
 pub(super) enum Next {
-    /// [Pop](Scheduler::pop) the oldest work and finish it.
     Retire,
-    /// Run and complete this job inline.
     Run(Box<Job>),
-    /// Hand this job to a worker.
     Dispatch(Box<Job>),
 }
 
@@ -230,11 +211,11 @@ impl Scheduler {
     }
 
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let fits = self.window.len() <= WINDOW_MAX
+        let is_within_limits = self.window.len() <= WINDOW_MAX
             && self.views.len() <= VIEWS_MAX
             && self.spare.len() <= WINDOW_MAX;
         invariant!(
-            fits,
+            is_within_limits,
             "the scheduler's window, views and spare jobs are within their limits"
         );
 
@@ -247,18 +228,18 @@ impl Scheduler {
             "scheduled work is in log order, and follows the applied entry"
         );
 
-        let mut borrowed = Claim::default();
+        let mut running_claims = Claim::default();
         let running = self
             .window
             .iter()
             .filter(|slot| matches!(slot.state, State::Running));
         for slot in running {
-            let is_free = !slot.claim.conflicts_with(borrowed);
+            let is_free = !slot.claim.conflicts_with(running_claims);
             invariant!(
                 is_free,
                 "no running request needs a partition that another one writes"
             );
-            borrowed.add(slot.claim);
+            running_claims.add(slot.claim);
         }
         Ok(())
     }
@@ -269,7 +250,6 @@ impl Scheduler {
         self.window.is_empty()
     }
 
-    /// Whether all work has finished, including reads on views.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.is_drained() && self.views.is_empty()
@@ -286,22 +266,26 @@ impl Scheduler {
             Work::Apply(bundle) if is_bundle(work) => {
                 let body = &bundle.body;
                 let mut items = Items::new(body, bundle.entry.request.operations());
+                // Skip the operations that have already been executed.
                 items
                     .by_ref()
                     .take(bundle.part.position.into())
                     .for_each(drop);
-                bundle.count_for(self.me) == 0
-                    || catch(|| service.all_cheaper_than(body, items, self.cost_min))
-                        .unwrap_or(false)
+
+                if bundle.count_for(self.me) == 0 {
+                    return true;
+                }
+                catch(|| service.all_cheaper_than(body, items, self.cost_min)).unwrap_or(false)
             }
             _ => Request::of(work, self.me)
                 .is_none_or(|request| cost(service, request.body) < self.cost_min),
         }
     }
 
+    /// Decides whether `work` runs immediately, enters the window, or has to wait.
     pub(super) fn route(
         &mut self,
-        lender: &mut Lender<'_>,
+        applier: &mut Lender<'_>,
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
@@ -313,10 +297,10 @@ impl Scheduler {
         }
 
         if self.outlives_view(work) {
-            return self.stall(&mut lender.counters.waits_for_old_views);
+            return self.stall(&mut applier.counters.waits_for_old_views);
         }
         if self.window.len() >= WINDOW_MAX {
-            return self.stall(&mut lender.counters.waits_for_full_window);
+            return self.stall(&mut applier.counters.waits_for_full_window);
         }
         self.is_stalled = false;
 
@@ -324,18 +308,21 @@ impl Scheduler {
             if self.is_draining {
                 return Route::Wait;
             }
-            return self.plan(lender, work).map_or(Route::Wait, Route::Schedule);
+            return self
+                .plan(applier, work)
+                .map_or(Route::Wait, Route::Schedule);
         }
 
+        // The window is empty, so catch up with the work that has bypassed the scheduler.
         self.last = LogPoint {
-            index: lender.applied,
-            time: lender.sessions.time(),
+            index: applier.applied,
+            time: applier.sessions.time(),
         };
-        self.number = lender.number;
+        self.number = applier.number;
         self.expiry_of_new = Instant::FAR_FUTURE;
         self.is_draining = false;
-        match self.plan(lender, work) {
-            Some(plan) if self.is_worth_scheduling(lender.service, plan, upcoming) => {
+        match self.plan(applier, work) {
+            Some(plan) if self.is_worth_scheduling(applier.service, plan, upcoming) => {
                 Route::Schedule(plan)
             }
             _ => Route::Now,
@@ -350,12 +337,11 @@ impl Scheduler {
         Route::Wait
     }
 
-    /// Appends `work` to the window. `translated` is the client's NAT address, if any.
     pub(super) fn push(
         &mut self,
         sessions: &SessionTable,
         (work, Plan { claim, cost }): (Work, Plan),
-        translated: Option<Address>,
+        nat_address: Option<Address>,
     ) -> Ticket {
         let may_overtake = Request::of(&work, self.me).is_some_and(|request| {
             request
@@ -366,6 +352,7 @@ impl Scheduler {
         if let Work::Apply(committed) = &work {
             self.track_entry(sessions, committed);
         }
+
         let state = if may_overtake {
             State::Waiting
         } else {
@@ -374,7 +361,7 @@ impl Scheduler {
         self.window.push_back(Slot {
             work,
             state,
-            translated,
+            nat_address,
             at: self.last,
             number: self.number,
             claim,
@@ -383,7 +370,7 @@ impl Scheduler {
         self.first + self.window.len() as u64 - 1
     }
 
-    /// Advances past an entry, recording how it may affect the sessions of later requests.
+    /// Records how a scheduled entry may affect the sessions of later requests.
     #[inline]
     fn track_entry(&mut self, sessions: &SessionTable, committed: &Committed) {
         let entry = &committed.entry;
@@ -426,7 +413,6 @@ impl Scheduler {
         !guard!("copy-overtakes-original", self.fences.exclude(request)) || mutated!(CopiesOvertake)
     }
 
-    /// Whether `work` is too far ahead of the oldest read that is running on a view.
     fn outlives_view(&self, work: &Work) -> bool {
         let Some(ViewRead { at, .. }) = self.views.iter().min() else {
             return false;
@@ -437,27 +423,27 @@ impl Scheduler {
         next.index > at.index + VIEW_ENTRIES_MAX || next.entry.time > at.time + VIEW_AGE_MAX
     }
 
-    /// Returns `None` if `work` must run alone, because it needs the whole state or affects how
-    /// later work is executed.
-    fn plan(&self, lender: &mut Lender<'_>, work: &Work) -> Option<Plan> {
-        if !lender.health.is_healthy() {
+    /// Determines the partitions and cost of `work`. Returns `None` if it must run alone, because
+    /// it needs the whole state or affects how later work is executed.
+    fn plan(&self, applier: &mut Lender<'_>, work: &Work) -> Option<Plan> {
+        if !applier.health.is_healthy() {
             return None;
         }
 
-        let expiry = lender
+        let next_expiry = applier
             .sessions
             .next_expiry()
             .unwrap_or(Instant::FAR_FUTURE)
             .min(self.expiry_of_new);
         let committed = match work {
             Work::Apply(committed) => committed,
-            Work::Query(read) if read.misses_deadline(expiry) => return None,
+            Work::Query(read) if read.misses_deadline(next_expiry) => return None,
             Work::Query(_)
             | Work::LocalRead {
                 query: LocalQuery::Request(_),
                 ..
             } => {
-                return self.plan_request(lender.service, work);
+                return self.plan_request(applier.service, work);
             }
             Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => {
                 return Some(Plan::default());
@@ -467,26 +453,27 @@ impl Scheduler {
 
         let may_expire = guard!(
             "job-overtakes-expiry",
-            self.last.time.max(committed.entry.time) >= expiry
+            self.last.time.max(committed.entry.time) >= next_expiry
         ) && !mutated!(ExpiryOvertaken);
-        if may_expire || lender.health.skips(committed.index) {
+        if may_expire || applier.health.skips(committed.index) {
             return None;
         }
 
+        // Entries that open or close sessions claim the partitions of their callbacks.
         let mut plan = Plan::default();
         let mut claim_callback = |client, end| {
-            let set = catch(|| lender.service.of_session(ClientId(client), end)).ok()?;
+            let set = catch(|| applier.service.of_session(ClientId(client), end)).ok()?;
             plan.claim.add(Claim::new(Class::Write, set));
             Some(())
         };
         match committed.entry.kind {
-            EntryKind::Request => return self.plan_request(lender.service, work),
+            EntryKind::Request => return self.plan_request(applier.service, work),
             EntryKind::TermStart => {}
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
-                if lender.sessions.len() + self.window.len()
-                    >= lender.sessions.limits().sessions_max =>
+                if applier.sessions.len() + self.window.len()
+                    >= applier.sessions.limits().sessions_max =>
             {
                 guard!("job-overtakes-eviction");
                 return None;
@@ -517,23 +504,26 @@ impl Scheduler {
         })
     }
 
-    /// Whether a request is worth scheduling into an empty window: either it is long, or it is
-    /// medium and an upcoming request can run alongside it.
+    /// Whether a request should enter an empty window rather than run inline. A long request always
+    /// should, and a medium one only if an upcoming request can run alongside it.
     fn is_worth_scheduling(
         &mut self,
         service: &dyn Partitions,
         plan: Plan,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> bool {
-        if plan.cost >= LONG || plan.cost < self.cost_min {
-            return plan.cost >= self.cost_min;
+        if plan.cost < self.cost_min {
+            return false;
+        }
+        if plan.cost >= LONG {
+            return true;
         }
         if self.known_dependent > 0 {
             self.known_dependent -= 1;
             return false;
         }
 
-        let mut dependent = 0;
+        let mut conflicting = 0;
         let plans = upcoming
             .take(LOOKAHEAD)
             .take_while(|work| !is_bundle(work))
@@ -542,24 +532,26 @@ impl Scheduler {
             if !other.claim.conflicts_with(plan.claim) {
                 return true;
             }
-            dependent += 1;
+            conflicting += 1;
         }
 
-        self.known_dependent = dependent;
+        self.known_dependent = conflicting;
         false
     }
 
-    pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
-        let first = self.window.front()?;
-        let should_retire = match first.state {
+    /// Decides whether to start a request or retire the oldest work. `None` means that everything
+    /// is waiting for a running job.
+    pub(super) fn next(&mut self, applier: &mut Lender<'_>) -> Option<Next> {
+        let oldest = self.window.front()?;
+        let should_retire = match oldest.state {
             State::Running => false,
             // Dispatch first, to keep the workers busy while this thread retires.
-            State::Read | State::Written(_) => return self.search(lender).or(Some(Next::Retire)),
-            // No earlier entry remains that could exclude the request.
+            State::Read | State::Written(_) => return self.search(applier).or(Some(Next::Retire)),
+            // Retiring work that hasn't started executes it inline.
             State::Waiting | State::InOrder => {
-                !lender.health.is_healthy()
-                    || !self.suits_worker(first)
-                    || !self.may_start(lender, first)
+                !applier.health.is_healthy()
+                    || !self.suits_worker(oldest)
+                    || !self.may_start(applier, oldest)
                     || self.leads_chain()
             }
         };
@@ -570,44 +562,48 @@ impl Scheduler {
         if std::mem::take(&mut self.has_retired) {
             self.searched = Searched::default();
         }
-        self.search(lender)
+        self.search(applier)
     }
 
     /// Starts the oldest waiting request that is allowed to run and has no earlier conflict.
-    fn search(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
-        if !lender.health.is_healthy() {
+    fn search(&mut self, applier: &mut Lender<'_>) -> Option<Next> {
+        if !applier.health.is_healthy() {
             return None;
         }
 
         let mut position = self.searched.len;
-        let mut earlier = self.searched.claims;
+        let mut earlier_claims = self.searched.claims;
         let mut found = false;
         for slot in self.window.range(position..) {
             let is_waiting = matches!(slot.state, State::Waiting)
-                || position == 0 && matches!(slot.state, State::InOrder);
+                || (position == 0 && matches!(slot.state, State::InOrder));
             found = is_waiting
-                && !guard!("job-overtakes-conflict", slot.claim.conflicts_with(earlier))
-                && self.may_start(lender, slot);
+                && !guard!(
+                    "job-overtakes-conflict",
+                    slot.claim.conflicts_with(earlier_claims)
+                )
+                && self.may_start(applier, slot);
             if found {
                 break;
             }
-            earlier.add(slot.claim);
+            earlier_claims.add(slot.claim);
             position += 1;
         }
         self.searched = Searched {
             len: position,
-            claims: earlier,
+            claims: earlier_claims,
         };
-        // If all earlier slots are done, let them retire first: the request may lead a chain, which
-        // `next` only checks for the first slot.
-        let is_next = self
+
+        // If all earlier slots are done, let them retire first. The request may lead a chain, which
+        // is only detected at the front of the window.
+        let are_earlier_done = self
             .window
             .range(..position)
             .all(|slot| matches!(slot.state, State::Read | State::Written(_)));
-        if !found || position > 0 && is_next {
+        if !found || (position > 0 && are_earlier_done) {
             return None;
         }
-        Some(self.start(lender, position))
+        Some(self.start(applier, position))
     }
 
     pub(super) fn pop(&mut self) -> Retired {
@@ -629,7 +625,7 @@ impl Scheduler {
             ticket: self.first - 1,
             cost: slot.cost,
             work: slot.work,
-            translated: slot.translated,
+            nat_address: slot.nat_address,
             started,
         }
     }
@@ -645,6 +641,7 @@ impl Scheduler {
         }
 
         let position = (job.ticket() - self.first) as usize;
+        // Releasing the job's claim may unblock slots that were already searched.
         if position < self.searched.len {
             self.searched = Searched::default();
         }
@@ -668,18 +665,18 @@ impl Scheduler {
 
     /// Long requests always use a worker; medium ones only if long ones don't occupy them all.
     fn suits_worker(&self, slot: &Slot) -> bool {
-        slot.cost >= LONG || slot.cost >= self.cost_min && self.long_jobs < self.workers
+        slot.cost >= LONG || (slot.cost >= self.cost_min && self.long_jobs < self.workers)
     }
 
     /// Whether starting the request now gives the same result as in log order, assuming that its
     /// partitions are free.
-    fn may_start(&self, lender: &Lender<'_>, slot: &Slot) -> bool {
+    fn may_start(&self, applier: &Lender<'_>, slot: &Slot) -> bool {
         let is_admitted = match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
                 request
                     .session
-                    .is_none_or(|session| lender.sessions.would_admit(session, request.key))
+                    .is_none_or(|session| applier.sessions.would_admit(session, request.key))
             }
             Work::Query(read) => {
                 // A read that misses a deadline waits for its turn and is then postponed.
@@ -687,9 +684,9 @@ impl Scheduler {
                     .claim
                     .partitions()
                     .iter()
-                    .filter_map(|number| lender.service.next_timer(number));
-                let due = timers.chain(lender.service.next_timer_across()).min();
-                lender.sessions.may_read_directly(&read.request)
+                    .filter_map(|number| applier.service.next_timer(number));
+                let due = timers.chain(applier.service.next_timer_across()).min();
+                applier.sessions.may_read_directly(&read.request)
                     && !due.is_some_and(|due| read.misses_deadline(due))
             }
             Work::LocalRead {
@@ -699,18 +696,18 @@ impl Scheduler {
             _ => false,
         };
 
-        let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.time);
-        let has_own_timer = || {
+        let is_due = |timer: Option<Instant>| timer.is_some_and(|due| due <= slot.at.time);
+        let has_due_timer = || {
             slot.claim
                 .partitions()
                 .iter()
-                .any(|number| is_due(lender.service.next_timer(number)))
+                .any(|number| is_due(applier.service.next_timer(number)))
         };
         is_admitted
-            && (!guard!("job-overtakes-timer", has_own_timer()) || mutated!(TimersOvertaken))
+            && (!guard!("job-overtakes-timer", has_due_timer()) || mutated!(TimersOvertaken))
             && !guard!(
                 "job-overtakes-shared-timer",
-                is_due(lender.service.next_timer_across())
+                is_due(applier.service.next_timer_across())
             )
     }
 
@@ -720,43 +717,45 @@ impl Scheduler {
     /// Starts draining the window if the request is short and the chain is long.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
-        let mut length = 0;
-        let followers = self
+        let mut chain_len = 0;
+        let successors = self
             .window
             .range(1..)
             .filter(|slot| slot.claim != Claim::default());
-        for slot in followers {
+        for slot in successors {
             if !slot.claim.conflicts_with(claim) {
                 return false;
             }
             if slot.cost >= self.cost_min {
-                length += 1;
+                chain_len += 1;
             }
         }
 
-        let is_long_chain = length >= CHAIN_MIN;
-        if cost < LONG && is_long_chain {
+        let is_short = cost < LONG;
+        let is_long_chain = chain_len >= CHAIN_MIN;
+        if is_short && is_long_chain {
             self.is_draining = true;
         }
-        cost < LONG || claim.is_write() && cost < CHAIN_COST_MAX && is_long_chain
+        is_short || (is_long_chain && claim.is_write() && cost < CHAIN_COST_MAX)
     }
 
     /// Borrows the partitions for the request at `position` and creates its job.
-    fn start(&mut self, lender: &mut Lender<'_>, position: usize) -> Next {
+    fn start(&mut self, applier: &mut Lender<'_>, position: usize) -> Next {
         let is_for_worker = self.suits_worker(&self.window[position]);
         let ticket = self.first + position as u64;
         let slot = &mut self.window[position];
         let request = Request::of(&slot.work, self.me).expect("only requests start");
         let partitions = slot.claim.partitions();
+        // Run a long read on a view if possible, so that it doesn't block writes.
         let mut view = None;
         if request.class == Class::Read && slot.cost >= LONG {
             if self.views.len() < VIEWS_MAX {
-                view = catch(|| lender.service.lend(partitions, Access::View))
+                view = catch(|| applier.service.lend(partitions, Access::View))
                     .ok()
                     .flatten();
             }
             if view.is_none() {
-                lender.counters.long_reads_without_view += 1;
+                applier.counters.long_reads_without_view += 1;
             }
         }
         let access = match request.class {
@@ -768,13 +767,13 @@ impl Scheduler {
         let mut head = *request.head;
         let (local_read, caller) = match slot.work {
             Work::LocalRead { id, .. } => (Some(id), Caller::NONE),
-            _ => (None, lender.sessions.caller(&head)),
+            _ => (None, applier.sessions.caller(&head)),
         };
-        if let Some(address) = slot.translated {
+        if let Some(address) = slot.nat_address {
             head.client = address;
         }
         let answer_to = if request.is_answered {
-            Some((head, lender.origin.with_timing(slot.work.timing())))
+            Some((head, applier.origin.with_timing(slot.work.timing())))
         } else {
             None
         };
@@ -783,7 +782,7 @@ impl Scheduler {
             ticket,
             cost: slot.cost,
             access,
-            loan: view.or_else(|| lender.service.lend(partitions, access)),
+            loan: view.or_else(|| applier.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
             context: QueryContext {
@@ -798,7 +797,7 @@ impl Scheduler {
             },
             local_read,
         };
-        let job = Job::new(task, lender.reply_max, self.spare.pop());
+        let job = Job::new(task, applier.reply_max, self.spare.pop());
 
         if access == Access::View {
             slot.state = State::Read;
@@ -815,7 +814,7 @@ impl Scheduler {
         }
 
         if is_for_worker {
-            lender.counters.requests_on_workers += 1;
+            applier.counters.requests_on_workers += 1;
             Next::Dispatch(job)
         } else {
             Next::Run(job)

@@ -1,5 +1,3 @@
-//! Entries of the scheduler's window, and their claims on partitions.
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,11 +13,9 @@ use crate::service::{Class, PartitionSet};
 pub(super) struct Slot {
     pub(super) work: Work,
     pub(super) state: State,
-    /// The client's NAT address, if any.
-    pub(super) translated: Option<Address>,
-    /// The work's entry or, if it has none, the preceding entry.
+    pub(super) nat_address: Option<Address>,
+    /// The work's entry or, if it has none, the preceding entry. Likewise for `number`.
     pub(super) at: LogPoint,
-    /// The operation number, likewise.
     pub(super) number: u64,
     /// Blocks later work that conflicts with it.
     pub(super) claim: Claim,
@@ -38,11 +34,8 @@ pub(super) enum State {
     InOrder,
     /// May start as soon as its partitions are free.
     Waiting,
-    /// A job holds its partitions.
     Running,
-    /// A read that has been answered or is still running on a view.
     Read,
-    /// A write that finished or panicked.
     Written(Box<Job>),
 }
 
@@ -94,6 +87,7 @@ pub(super) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
+    /// Returns `None` if `work` isn't a request, is refused, or is another node's read.
     #[inline]
     pub(super) fn of(work: &'a Work, me: NodeId) -> Option<Self> {
         match work {
