@@ -1,9 +1,8 @@
 //! Choosing a backup to restore, and starting a new group from it.
 //!
 //! Log indexes are only comparable within a timeline
-//! (docs/internals/protocol/clusters.md#timelines). A restored, recovered or freshly initialized
-//! cluster continues from an unrelated index, and its more recent backup may well be the worthless
-//! one, so [`latest`] never chooses between timelines.
+//! (docs/internals/protocol/clusters.md#timelines), and the newer of two timelines may hold less
+//! data, as after an accidental `cluster init`. So [`latest`] never chooses between them.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -27,60 +26,60 @@ pub struct BackupPlace {
 }
 
 impl BackupPlace {
-    /// A higher index isn't enough: if a cluster is rolled back without changing its id, say from
-    /// VM snapshots, a stale backup can have the higher index. We compare write times too.
+    /// Whether this backup is later in the same timeline as `old`. Write times must agree with the
+    /// indexes, because rolling back a VM keeps the cluster id, and can leave a stale backup with a
+    /// higher index.
     fn supersedes(&self, old: &Self) -> bool {
-        let is_earlier = self
+        let was_written_earlier = self
             .written_us
             .zip(old.written_us)
             .is_some_and(|(new, old)| new < old);
         self.index > old.index
             && (!guard!(
                 "backup-of-other-timeline",
-                self.cluster != old.cluster || is_earlier
+                self.cluster != old.cluster || was_written_earlier
             ) || mutated!(BackupsOrderedByIndex))
     }
 }
 
 /// Returns the latest backup of each timeline, ordered by write time.
-pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
-    let places: Vec<BackupPlace> = all.iter().map(&place).collect();
-    let is_duplicate = |i: usize, old: &BackupPlace| {
-        // Different nodes write different files for the same entry.
-        let entry = |backup: &BackupPlace| (backup.cluster, backup.index, backup.term);
-        places
-            .iter()
-            .enumerate()
-            .any(|(j, new)| entry(new) == entry(old) && (new.written_us, j) > (old.written_us, i))
+pub fn latest<T>(all: &[T], metadata_of: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
+    let metadata: Vec<BackupPlace> = all.iter().map(&metadata_of).collect();
+
+    // Different nodes write different files for the same entry. Keep the one written last, and
+    // break ties by position in the list.
+    let last_entry = |backup: &BackupPlace| (backup.cluster, backup.index, backup.term);
+    let has_newer_copy = |i: usize, backup: &BackupPlace| {
+        metadata.iter().enumerate().any(|(j, other)| {
+            last_entry(other) == last_entry(backup)
+                && (other.written_us, j) > (backup.written_us, i)
+        })
     };
-    let is_superseded = |old: &BackupPlace| places.iter().any(|new| new.supersedes(old));
+    let is_superseded =
+        |backup: &BackupPlace| metadata.iter().any(|other| other.supersedes(backup));
 
     let mut latest: Vec<&T> = (0..all.len())
-        .filter(|&i| !is_duplicate(i, &places[i]) && !is_superseded(&places[i]))
+        .filter(|&i| !has_newer_copy(i, &metadata[i]) && !is_superseded(&metadata[i]))
         .map(|i| &all[i])
         .collect();
-    latest.sort_by_key(|backup| place(backup).written_us);
+    latest.sort_by_key(|backup| metadata_of(backup).written_us);
     latest
 }
 
-/// Chooses the latest backup. If there are several timelines, `prefer_newest` selects the one
-/// written last, provided that all write times are known.
-///
-/// # Errors
-/// Returns the candidates for the operator to choose from, or an empty list if there are no
-/// backups.
+/// Chooses the latest backup. Of several timelines, `prefer_newest` selects the one written last,
+/// if all write times are known. Otherwise the error lists the candidates, if any.
 pub fn choose<T>(
     all: &[T],
     prefer_newest: bool,
-    place: impl Fn(&T) -> BackupPlace,
+    metadata_of: impl Fn(&T) -> BackupPlace,
 ) -> Result<&T, Vec<&T>> {
-    let candidates = latest(all, &place);
-    let has_times = candidates
+    let candidates = latest(all, &metadata_of);
+    let all_have_times = candidates
         .iter()
-        .all(|backup| place(backup).written_us.is_some());
+        .all(|backup| metadata_of(backup).written_us.is_some());
     match candidates[..] {
         [only] => Ok(only),
-        [.., last] if prefer_newest && has_times => Ok(last),
+        [.., last] if prefer_newest && all_have_times => Ok(last),
         _ => Err(candidates),
     }
 }
@@ -110,11 +109,11 @@ pub enum RestoreRefusal {
 }
 
 impl Restored {
-    /// Computes the state in which `node` resumes from a snapshot. All of the new group's initial
-    /// members, `first`, derive the same membership.
+    /// Computes the state in which `node` resumes from a snapshot. All `founders` of the new group
+    /// derive the same membership.
     pub fn new(
         node: NodeId,
-        first: &Membership,
+        founders: &Membership,
         info: &SnapshotInfo,
         meta: &[u8],
     ) -> Result<Self, RestoreRefusal> {
@@ -122,22 +121,23 @@ impl Restored {
             return Err(RestoreRefusal::Damaged);
         }
 
-        let nodes = || {
-            first
+        let founder_addresses = || {
+            founders
                 .members
                 .iter()
                 .map(|(id, member)| (id.node(), member.addresses))
         };
-        let (meta, membership, known_in) = for_new_group(meta, &|old| old.for_new_group(nodes()))
-            .ok_or(RestoreRefusal::Version)?;
+        let (meta, membership, known_term) =
+            for_new_group(meta, &|old| old.for_new_group(founder_addresses()))
+                .ok_or(RestoreRefusal::Version)?;
         let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NotMember)?;
 
-        guard!("restore-below-known-term", known_in > info.term);
+        guard!("restore-below-known-term", known_term > info.term);
         Ok(Self {
             member,
             membership,
             meta,
-            term: known_in.max(info.term),
+            term: known_term.max(info.term),
         })
     }
 }

@@ -400,10 +400,9 @@ impl Default for Limits {
 
 impl Limits {
     /// Lowers the limits to fit a durable node in `memory` bytes (docs/guide/tables.md#memory).
-    /// Request queues always keep space for two maximum-size requests.
     #[must_use]
     pub fn within_memory(mut self, memory: usize) -> Self {
-        let floor = self.queue_bytes_min();
+        let queue_min = self.queue_bytes_min();
         for (limit, divisor) in [
             (&mut self.retention.bytes_max, 16),
             (&mut self.unordered.bytes_max, 16),
@@ -411,7 +410,8 @@ impl Limits {
             (&mut self.pending_appends.bytes_max, 32),
             (&mut self.reassembly_bytes_max, 64),
         ] {
-            *limit = (*limit).min((memory / divisor).max(floor));
+            let budget = (memory / divisor).max(queue_min);
+            *limit = (*limit).min(budget);
         }
         self.snapshots.checkpoint_bytes_max = memory / 32;
         self
@@ -428,6 +428,7 @@ impl Limits {
         self
     }
 
+    /// Space for two maximum-size requests, which every queue keeps.
     fn queue_bytes_min(&self) -> usize {
         2 * (self.request_max + (64 << 10))
     }
@@ -438,7 +439,7 @@ fn at_most(limit: usize, max: u64) -> usize {
 }
 
 impl NodeConfig {
-    /// How long a follower can be expected to keep a body after the leader orders it.
+    /// How long a follower keeps a body, at least, after the leader orders it.
     pub(crate) fn bodies_kept_for(&self) -> Duration {
         self.limits
             .unordered

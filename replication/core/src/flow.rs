@@ -1,8 +1,5 @@
-//! Congestion control and timeouts for bulk transfers between nodes: catch-up, body fetches and
-//! snapshots.
-//!
-//! See docs/internals/protocol/loss.md#missing-body and
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! Congestion control and timeouts for bulk transfers between nodes: catch-up, body fetches
+//! (docs/internals/protocol/loss.md#missing-body) and snapshots.
 
 use std::time::Duration;
 
@@ -34,8 +31,8 @@ pub(crate) enum Queueing {
     /// No sign of a queue; the window may grow.
     #[default]
     None,
-    /// Possibly just a burst. The window holds steady, or it would have multiplied by the time the
-    /// queue counts as standing.
+    /// Delay is rising, but may be just a burst. The window stops growing, so that it doesn't
+    /// overshoot while we find out.
     Begun,
     /// A standing queue, with the delay above target; the window shrinks.
     Standing(Duration),
@@ -95,13 +92,14 @@ impl Flow {
         self.window.admits(now, self.in_flight, len);
     }
 
-    pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
+    /// Records the delivery of a message, and adapts the window to the queueing it met.
+    pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queueing: Queueing) {
         let message = InFlight {
             sent,
             cost: len,
             total: self.in_flight,
         };
-        queue.adapt(&mut self.window, now, message);
+        queueing.adapt(&mut self.window, now, message);
         self.forget(len);
     }
 
@@ -151,13 +149,13 @@ impl RoundTrip {
 
     /// Records a reply that arrived `elapsed` after the first transmission.
     ///
-    /// A retransmitted message may overstate the round trip, so it only raises the timeout cap
-    /// gradually. Ignoring it would mean retransmitting everything to a distant peer, and never
-    /// getting a sample.
+    /// After a retransmission, `elapsed` may overstate the round trip, so the bound grows by at
+    /// most a quarter. We can't ignore such replies, because a distant peer would never yield a
+    /// sample.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
-            let before = self.bound.max(self.near_wait_max);
-            self.bound = elapsed.min(before + before / 4);
+            let previous = self.bound.max(self.near_wait_max);
+            self.bound = elapsed.min(previous + previous / 4);
         } else {
             self.estimator.sample(elapsed);
             self.bound = elapsed;

@@ -28,7 +28,7 @@ pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
         return mix_long(bytes);
     }
 
-    // Fast path for typical replies: the compiler can see that all but one word is zero.
+    // Fast path for typical replies: the compiler can optimize away the block's zero words.
     let word = bytes
         .iter()
         .rfold(0, |word, byte| word << 8 | u64::from(*byte));
@@ -57,12 +57,11 @@ fn finish_bytes(mut lanes: [u64; LANES.len()], last: &[u8; BLOCK_LEN], len: usiz
 
 #[inline(always)]
 fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
-    let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
-    for (number, lane) in lanes.iter_mut().enumerate() {
-        *lane = fold(
-            word(16 * number) ^ LANES[number],
-            word(16 * number + 8) ^ *lane,
-        );
+    let word_at = |offset: usize| {
+        u64::from_le_bytes(block[offset..offset + 8].try_into().expect("eight bytes"))
+    };
+    for (i, lane) in lanes.iter_mut().enumerate() {
+        *lane = fold(word_at(16 * i) ^ LANES[i], word_at(16 * i + 8) ^ *lane);
     }
 }
 
@@ -72,6 +71,7 @@ const fn fold(a: u64, b: u64) -> u64 {
     product as u64 ^ (product >> 64) as u64
 }
 
+/// The SplitMix64 finalizer.
 const fn finish(mut word: u64) -> u64 {
     word ^= word >> 30;
     word = word.wrapping_mul(0xbf58_476d_1ce4_e5b9);

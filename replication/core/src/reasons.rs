@@ -118,8 +118,8 @@ impl CallErrorKind {
 
 /// Classifies the body of a SERVICE ERROR, and strips any "executed" wording from its text.
 ///
-/// Two read errors use this status although nothing was executed. Reads leave no trace in their
-/// session, so REFUSED couldn't promise that a retransmission won't be.
+/// Two read errors use this status too: REFUSED promises that no retransmission will be executed,
+/// and sessions don't track reads.
 pub(crate) fn classify_failure(text: &str) -> (CallErrorKind, Executed, &str) {
     match text {
         LOST_IN_UPGRADE => (

@@ -72,7 +72,7 @@ impl RestoreError {
     }
 }
 
-/// Caps the up-front allocation, because `len` may be corrupt.
+/// Reads `len` bytes. The initial allocation is capped, because `len` may be corrupt.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     from.take(len)

@@ -6,10 +6,8 @@ use bytes::{Bytes, BytesMut};
 /// The most that fits inline without making the enum larger than a tagged [`Bytes`].
 const SHORT_MAX: usize = 38;
 
-/// A cached reply or table value, stored inline if short.
-///
-/// Most are only a few bytes, and every write stores both. Long ones are reference-counted, because
-/// snapshots and views clone them.
+/// A cached reply or table value. Most are short and stored inline; long ones are
+/// reference-counted, because snapshots and views clone them.
 #[derive(Clone)]
 pub(crate) enum SmallBytes {
     Short { len: u8, bytes: [u8; SHORT_MAX] },
@@ -46,9 +44,9 @@ impl SmallBytes {
     fn overwrite_long(&mut self, from: &[u8]) {
         match self {
             Self::Long(bytes) if bytes.len() == from.len() && bytes.is_unique() => {
-                let mut own = BytesMut::from(std::mem::take(bytes));
-                own.copy_from_slice(from);
-                *bytes = own.freeze();
+                let mut buffer = BytesMut::from(std::mem::take(bytes));
+                buffer.copy_from_slice(from);
+                *bytes = buffer.freeze();
             }
             _ => *self = Self::new(from),
         }

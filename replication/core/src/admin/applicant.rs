@@ -1,5 +1,3 @@
-//! Requests to add a node to the group.
-
 use super::command::{InvalidCommand, host, node_id};
 use crate::id::{Incarnation, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
@@ -15,11 +13,9 @@ pub struct Applicant {
     pub name: Option<HostName>,
     /// Boot id of the joining process, or [`UNCLAIMED`] if an operator adds the node in advance.
     pub boot_id: u64,
-    /// The node's last incarnation known to the joining process, or 0.
-    ///
-    /// The leader removes this incarnation if it is still a member. A delayed duplicate is
-    /// harmless, because the leader never removes a later incarnation, and rejects the applicant if
-    /// a later one has been removed.
+    /// The node's last incarnation known to the joining process, or 0. The leader removes it if it
+    /// is still a member. A delayed duplicate is harmless: the leader never removes a later
+    /// incarnation, and rejects the applicant if a later one has been removed.
     pub after: Incarnation,
     /// Whether the node stays a learner instead of being promoted once it has caught up.
     pub learner: bool,
@@ -76,24 +72,25 @@ impl Application {
     }
 
     pub(crate) fn applicant(&self) -> Result<Applicant, InvalidCommand> {
-        let address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
+        let parse_address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
+        let parse_name = |text: &String| {
+            HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" })
+        };
+
         let addresses = Addresses {
-            requests: address(&self.requests, "requests")?,
+            requests: parse_address(&self.requests, "requests")?,
             group_requests: self
                 .group_requests
                 .as_ref()
-                .map(|text| address(text, "group_requests"))
+                .map(|text| parse_address(text, "group_requests"))
                 .transpose()?,
-            peers: address(&self.peers, "peers")?,
-        };
-        let name = |text: &String| {
-            HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" })
+            peers: parse_address(&self.peers, "peers")?,
         };
 
         Ok(Applicant {
             node: node_id(self.node)?,
             addresses,
-            name: self.name.as_ref().map(name).transpose()?,
+            name: self.name.as_ref().map(parse_name).transpose()?,
             boot_id: self.boot_id,
             after: Incarnation(self.after),
             learner: self.learner,

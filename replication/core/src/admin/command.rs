@@ -1,5 +1,3 @@
-//! Queries and commands sent by operators.
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -306,8 +304,8 @@ pub enum InvalidCommand {
 }
 
 impl InvalidCommand {
-    /// Commands that may come from a newer build count as unsupported rather than invalid, since
-    /// the operator made no mistake.
+    /// Returns the reason to refuse the command with. One that may come from a newer build is
+    /// unsupported rather than invalid.
     pub(crate) fn reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown => RefusalReason::Unsupported,
@@ -327,7 +325,6 @@ pub fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
         .ok_or(InvalidCommand::Invalid { what: "node" })
 }
 
-/// Parses the address of a host.
 pub(super) fn host(text: &str) -> Option<Address> {
     text.parse().ok().filter(Address::is_host)
 }

@@ -105,22 +105,17 @@ impl ConfirmedHash {
         self.index
     }
 
-    /// Whether `digest`, computed with this `version` of the service, describes the same state.
+    /// Whether `digest`, computed by this `version` of the service, is consistent with the hash.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
-        let own = digest.comparable(BuildInfo { version, build: 0 });
-        let Self {
-            index,
-            replies,
-            state,
-            is_of_tables,
-        } = *self;
-        !own.contradicts(&StateHash {
-            index,
-            replies,
-            state,
-            is_of_tables,
-            ..own
-        })
+        let local = digest.comparable(BuildInfo { version, build: 0 });
+        let confirmed = StateHash {
+            index: self.index,
+            replies: self.replies,
+            state: self.state,
+            is_of_tables: self.is_of_tables,
+            ..local
+        };
+        !local.contradicts(&confirmed)
     }
 }
 

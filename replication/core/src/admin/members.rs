@@ -1,5 +1,3 @@
-//! The reply to a `members` query.
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -9,8 +7,8 @@ use super::Precondition;
 use crate::id::{ClusterId, GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Reports larger than this many bytes omit host names. The client's address may be spoofed, so
-/// names must not amplify the padded request more than threefold.
+/// Reports larger than this many bytes omit host names. The client's address may be spoofed, so a
+/// reply must not be more than three times the size of the padded request.
 const WITH_NAMES_MAX: usize = 700;
 
 /// The latest committed membership known to the responding node.
@@ -69,10 +67,12 @@ impl MembersReport {
         if !addresses_are_valid {
             return None;
         }
+
         let leader = u16::try_from(message.leader)
             .ok()
             .map(NodeId)
             .filter(|node| membership.of_node(*node).is_some());
+
         Some(Self {
             group: GroupId(message.group),
             cluster: ClusterId(message.cluster),

@@ -1,5 +1,3 @@
-//! Protection against stale commands.
-
 use crate::id::{ClusterId, LogIndex, Term};
 
 /// The state that a command expects its node to be in.

@@ -1,5 +1,3 @@
-//! Replies to admin commands.
-
 use bytes::Bytes;
 use prost::Message as _;
 use r2p2::Address;
@@ -141,6 +139,7 @@ impl AdminReply {
         if reply.version == 0 {
             return None;
         }
+
         match (reply.accepted, reply.refused) {
             (Some(AcceptedMessage { epoch, member }), None) => {
                 let member = match member {

@@ -1,5 +1,3 @@
-//! The reply to a `service` query.
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,11 +27,11 @@ impl ServiceReport {
 
     /// Decodes a report, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let in_force = match bytes.strip_prefix(&[MARK])? {
+        let active = match bytes.strip_prefix(&[MARK])? {
             [] => None,
             descriptor => Some(Arc::new(Descriptor::parse(descriptor)?)),
         };
-        Some(Self { active: in_force })
+        Some(Self { active })
     }
 }
 

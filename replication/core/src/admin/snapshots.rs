@@ -74,7 +74,8 @@ impl ChunkReport {
             return None;
         }
 
-        let info = SnapshotInfo::parse(buf.get(..SnapshotInfo::LEN)?.try_into().ok()?);
+        let info_bytes = buf.get(..SnapshotInfo::LEN)?;
+        let info = SnapshotInfo::parse(info_bytes.try_into().ok()?);
         buf.advance(SnapshotInfo::LEN);
         let number = buf.try_get_u64().ok()?;
         let checksum = buf.try_get_u64().ok()?;

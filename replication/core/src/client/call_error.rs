@@ -114,6 +114,8 @@ impl CallError {
         self.0.diagnosis
     }
 
+    /// Converts an operation's outcome to its reply, or to an error. `timeout` and `diagnosis`
+    /// explain why no reply arrived.
     #[cold]
     pub(super) fn check(
         outcome: Outcome,
@@ -175,7 +177,8 @@ impl CallError {
         Self::new(kind, executed, reason.to_owned())
     }
 
-    /// Attaches a diagnosis. A rejected key explains everything, so it replaces the error.
+    /// Attaches a diagnosis. If the nodes reject the key, that is the root cause, and replaces the
+    /// error.
     fn diagnosed(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
             return Self::new(

@@ -1,5 +1,3 @@
-//! A client's view of the group's nodes.
-
 use std::collections::VecDeque;
 
 use r2p2::Address;
@@ -63,17 +61,17 @@ impl Directory {
         }
     }
 
-    /// Adopts `membership` and returns `true` if it is newer.
+    /// Adopts `membership` if it is newer than the current one, and returns whether it was.
     pub(super) fn learn(&mut self, membership: &Membership) -> bool {
         if membership.epoch <= self.epoch {
             return false;
         }
 
         self.epoch = membership.epoch;
-        let address = |id| membership.get(id).map(|member| member.addresses.requests);
+        let requests_address = |id| membership.get(id).map(|member| member.addresses.requests);
         self.nodes = membership
             .voters()
-            .filter_map(|id| Some((id.node(), address(id)?)))
+            .filter_map(|id| Some((id.node(), requests_address(id)?)))
             .collect();
 
         self.names = membership
@@ -81,7 +79,8 @@ impl Directory {
             .iter()
             .filter_map(|(id, name)| {
                 let addresses = membership.get(*id)?.addresses;
-                // The name resolves to the `peers` IP, so it's useless if requests go to another.
+                // The name resolves to the IP of `peers`, so it can't locate `requests` on another
+                // IP.
                 if addresses.requests.ip() != addresses.peers.ip() {
                     return None;
                 }
@@ -89,15 +88,16 @@ impl Directory {
             })
             .collect();
 
-        let all = membership.members.values().map(|member| member.addresses);
-        if let Receivers::Unicast(members) = &mut self.group
+        let member_addresses = membership.members.values().map(|member| member.addresses);
+        if let Receivers::Unicast(receivers) = &mut self.group
             && !self.has_frontend
         {
             // Learners need request bodies too.
-            *members = all.clone().map(group_address).collect();
+            *receivers = member_addresses.clone().map(group_address).collect();
         }
 
-        for Addresses { requests, .. } in all {
+        // Move the members to the back, so that former members are evicted first.
+        for Addresses { requests, .. } in member_addresses {
             if !self.seeds.contains(&requests) {
                 self.discovered.retain(|known| *known != requests);
                 self.discovered.push_back(requests);
@@ -107,8 +107,7 @@ impl Directory {
         self.discovered.drain(..excess);
         true
     }
-
-    /// Returns whether the seeds changed.
+    /// Replaces the seed addresses, unless `seeds` is empty. Returns whether they changed.
     pub(super) fn set_seeds(&mut self, seeds: Vec<Address>) -> bool {
         if seeds.is_empty() || seeds == self.seeds {
             return false;
@@ -160,14 +159,15 @@ impl Directory {
         &self.group
     }
 
-    /// Cycles through the known addresses as `turn` increases, most recently discovered first.
-    pub(super) fn known(&self, turn: usize) -> Option<Address> {
-        let turn = turn.checked_rem(self.known_len())?;
+    /// Returns the known address at `cursor`, wrapping around. The most recently discovered come
+    /// first.
+    pub(super) fn known(&self, cursor: usize) -> Option<Address> {
+        let index = cursor.checked_rem(self.known_len())?;
         self.discovered
             .iter()
             .rev()
             .chain(&self.seeds)
-            .nth(turn)
+            .nth(index)
             .copied()
     }
 
@@ -180,11 +180,9 @@ impl Directory {
     }
 }
 
-/// Where to send a member's unicast copy of a group request.
-///
-/// Nodes reply from `requests`, so a symmetric NAT would drop replies to anything sent to
-/// `group_requests`. We only use that on loopback, where there can't be a NAT. See
-/// docs/internals/protocol/networks.md#clients-behind-nat.
+/// Where to send a member's unicast copy of a group request. Nodes reply from `requests`, so a
+/// symmetric NAT would drop replies to anything sent to `group_requests`, which is therefore only
+/// used on loopback (docs/internals/protocol/networks.md#clients-behind-nat).
 fn group_address(member: Addresses) -> Address {
     match member.group_requests {
         Some(address) if address.ip().is_loopback() => address,

@@ -293,6 +293,8 @@ impl Endpoint {
         self.advance(now)
     }
 
+    /// The slow path of [`Self::poll_output`]. Runs membership discovery, and hides the completions
+    /// of its queries from the driver.
     fn advance(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;
         loop {
@@ -319,13 +321,13 @@ impl Endpoint {
                     self.is_completing = self.search.outstanding() == 0;
                     return EndpointOutput::Done(completion);
                 }
-                ClientOutput::Timeout(at, why) => {
+                ClientOutput::Timeout(client_deadline, reason) => {
                     if let Some(deadline) = search_deadline
-                        && deadline < at
+                        && deadline < client_deadline
                     {
                         return EndpointOutput::Timeout(deadline, "search for the members");
                     }
-                    return EndpointOutput::Timeout(at, why);
+                    return EndpointOutput::Timeout(client_deadline, reason);
                 }
             }
         }

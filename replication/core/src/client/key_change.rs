@@ -32,12 +32,17 @@ impl KeyChange {
     /// Drains in-flight operations for up to a second. Once this returns `true`, install the new
     /// key and call [`Endpoint::end_key_change`].
     ///
-    /// With `keeps_session`, draining doesn't start while the session is alive.
+    /// If the new key `keeps_session`, draining starts only once the session has expired.
     pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {
         let is_alive = client.session_until().is_some_and(|until| now < until);
         if keeps_session && is_alive && !self.has_begun() {
             return false;
         }
-        client.begin_key_change() || now >= *self.deadline.get_or_insert(now + DRAIN_MAX)
+        if client.begin_key_change() {
+            return true;
+        }
+
+        let deadline = *self.deadline.get_or_insert(now + DRAIN_MAX);
+        now >= deadline
     }
 }

@@ -1,5 +1,3 @@
-//! Diagnosing why a client gets no replies.
-
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -79,11 +77,13 @@ impl Observations {
         self.other_group = Some((now, group));
     }
 
+    /// Infers the most likely cause of missing replies from recent responses.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
-        if let Some((at, group)) = self.other_group
-            && is_recent(Some(at))
-            && !is_recent(self.with_leader.max(self.without_leader))
+        let has_recent_report = is_recent(self.with_leader.max(self.without_leader));
+        if let Some((seen_at, group)) = self.other_group
+            && is_recent(Some(seen_at))
+            && !has_recent_report
         {
             return LastError::OtherGroup(group.0);
         }
@@ -92,8 +92,10 @@ impl Observations {
             return LastError::NoNode;
         }
 
-        // Right after losing its majority, a node may still report the former leader.
-        let is_leaderless = self.without_leader > self.with_leader.map(|at| at + RECENT / 6);
+        // Right after losing its majority, a node may still report the former leader, so allow a
+        // grace period after the last such report.
+        let grace_end = self.with_leader.map(|at| at + RECENT / 6);
+        let is_leaderless = self.without_leader > grace_end;
         if is_recent(self.without_leader) && is_leaderless {
             LastError::NoLeader
         } else if is_recent(self.without_data) && !is_recent(self.with_leader) {

@@ -1,9 +1,8 @@
 //! Membership discovery: when to query, and which node.
 //!
-//! Reports also identify the cluster (docs/internals/protocol/clusters.md#cluster-id). Before
-//! sending any operation to the group, a client adopts the first cluster that has a leader. It
-//! switches only when that cluster stops serving requests, and waits longer if it still answers
-//! queries.
+//! Reports also identify the cluster (docs/internals/protocol/clusters.md#cluster-id). A client
+//! adopts the first cluster with a leader before it sends any operation, and switches to another
+//! only after its own has stopped serving requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +29,6 @@ const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
 /// How many `silence` periods a cluster may answer queries without serving requests before we
 /// assume that it's leaderless and an operator has replaced it.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
-/// Maximum queries in flight.
 const IN_FLIGHT_MAX: usize = 8;
 
 r2p2::counters! {
@@ -63,7 +61,6 @@ r2p2::counters! {
 pub(super) struct Search {
     group: GroupId,
     enabled: bool,
-    /// See [`SILENCE`].
     silence: Duration,
     /// Queries in flight, with their deadlines.
     asked: BTreeMap<Ticket, Instant>,
@@ -72,10 +69,10 @@ pub(super) struct Search {
     not_before: Instant,
     pause: Duration,
     turn: usize,
-    /// When our own cluster last answered a query.
+    /// When the adopted cluster last answered a query.
     own_heard: Instant,
-    /// Start of the first silence since the last reply. Tracked here because a request can time
-    /// out, ending its silence, before [`SILENCES_WITHOUT_LEADER`] is reached.
+    /// When requests first went unanswered after the last reply. The client's `silent_since` won't
+    /// do, because it resets when a request times out.
     unserved_since: Option<Instant>,
     counters: SearchCounters,
 }
@@ -109,29 +106,32 @@ impl Search {
         if !self.enabled {
             return None;
         }
-        let next_cancel = if self.asked.is_empty() {
+        let query_deadline = if self.asked.is_empty() {
             None
         } else {
             self.cancel_overdue(now, core)
         };
 
-        let newer = core
+        // Query only if a reply has revealed a newer membership, or the group isn't replying.
+        let newer_epoch = core
             .newest_epoch()
             .filter(|newest| newest.epoch > directory.epoch());
-        let silent_at = core.silent_since().map(|since| since + self.silence);
-        let is_silent = silent_at.is_some_and(|at| at <= now) || core.waits_for_cluster();
-        if newer.is_none() && !is_silent {
+        let silence_deadline = core.silent_since().map(|since| since + self.silence);
+        let is_silent = silence_deadline.is_some_and(|at| at <= now) || core.waits_for_cluster();
+        if newer_epoch.is_none() && !is_silent {
             self.pause = PAUSE_MIN;
-            return next_cancel.into_iter().chain(silent_at).min();
+            return query_deadline.into_iter().chain(silence_deadline).min();
         }
 
-        if next_cancel.is_some() {
-            return next_cancel;
+        // Let the current round of queries finish before starting another.
+        if query_deadline.is_some() {
+            return query_deadline;
         }
-        Some(self.ask_if_due(now, newer, is_silent, core, directory))
+        Some(self.ask_if_due(now, newer_epoch, is_silent, core, directory))
     }
 
-    /// Returns the next deadline among the queries in flight.
+    /// Cancels the queries that have timed out, and returns the next deadline among those in
+    /// flight.
     #[cold]
     fn cancel_overdue(&mut self, now: Instant, core: &mut Client) -> Option<Instant> {
         for (ticket, deadline) in &mut self.asked {
@@ -149,18 +149,19 @@ impl Search {
     fn ask_if_due(
         &mut self,
         now: Instant,
-        newer: Option<NewestEpoch>,
+        newer_epoch: Option<NewestEpoch>,
         is_silent: bool,
         core: &mut Client,
         directory: &Directory,
     ) -> Instant {
-        // Back off only for unresponsive nodes, not for one that has replied since the last query.
-        let alive = newer.filter(|newest| self.asked_at.is_none_or(|asked| newest.at > asked));
-        if alive.is_some()
-            && let Some(asked) = self.asked_at
+        // Reset the backoff if the node with the newer epoch has replied since the last query.
+        let responsive = newer_epoch.filter(|newest| self.asked_at.is_none_or(|at| newest.at > at));
+        if responsive.is_some()
+            && let Some(queried_at) = self.asked_at
         {
+            let last_activity = queried_at.max(self.answered_at);
             self.pause = PAUSE_MIN;
-            self.not_before = self.not_before.min(asked.max(self.answered_at) + PAUSE_MIN);
+            self.not_before = self.not_before.min(last_activity + PAUSE_MIN);
         }
         if now < self.not_before {
             return self.next_deadline().unwrap_or(self.not_before);
@@ -169,25 +170,26 @@ impl Search {
         if is_silent {
             // The node that reported a newer epoch isn't in the directory, but may be the only one
             // left.
-            if let Some(newest) = newer {
+            if let Some(newest) = newer_epoch {
                 self.ask(now, core, newest.node);
             }
-            for _ in 0..directory.known_len().min(IN_FLIGHT_MAX - self.asked.len()) {
+            let free_slots = IN_FLIGHT_MAX - self.asked.len();
+            for _ in 0..directory.known_len().min(free_slots) {
                 self.ask_next(now, core, directory);
             }
-        } else if let Some(newest) = alive {
+        } else if let Some(newest) = responsive {
             self.ask(now, core, newest.node);
         } else {
             self.ask_next(now, core, directory);
         }
 
-        let asked = self.asked.len() as u64;
+        let sent = self.asked.len() as u64;
         if core.waits_for_cluster() {
-            self.counters.asked_for_cluster += asked;
+            self.counters.asked_for_cluster += sent;
         } else if is_silent {
-            self.counters.asked_in_silence += asked;
+            self.counters.asked_in_silence += sent;
         } else {
-            self.counters.asked_for_newer += asked;
+            self.counters.asked_for_newer += sent;
         }
 
         self.asked_at = Some(now);
@@ -205,6 +207,8 @@ impl Search {
         !self.asked.is_empty() && self.asked.contains_key(&ticket)
     }
 
+    /// Handles the outcome of a `members` query, and adopts the reported membership if it is newer
+    /// and belongs to our cluster.
     #[cold]
     pub(super) fn handle_completion(
         &mut self,
@@ -215,25 +219,26 @@ impl Search {
         seen: &mut Observations,
     ) {
         self.asked.remove(&completion.ticket);
-        let Outcome::Ok(report) = &completion.outcome else {
+        let Outcome::Ok(reply) = &completion.outcome else {
             self.counters.unanswered += 1;
             return;
         };
 
-        // Pause from the answer too. Otherwise, when the round trip exceeds the pause, every
-        // useless answer would immediately trigger another query.
+        // Back off from the reply too, or a round trip longer than the backoff would cause
+        // back-to-back queries.
         self.answered_at = now;
         self.not_before = self.not_before.max(now + PAUSE_MIN);
 
-        // Any key that isn't revoked may query the members.
-        if AdminReply::forbidden(report).is_some() {
+        // Only a revoked key is forbidden to query the members.
+        if AdminReply::forbidden(reply).is_some() {
             core.refuse_key(KeyRefusal::Revoked);
             return;
         }
 
-        let report = match MembersReport::decode(report) {
+        // A node that is still waiting to join a cluster has no report.
+        let report = match MembersReport::decode(reply) {
             Some(report) => Some(report),
-            None if AdminReply::waiting(report).is_some() => None,
+            None if AdminReply::waiting(reply).is_some() => None,
             None => {
                 self.counters.unreadable += 1;
                 return;
@@ -241,7 +246,7 @@ impl Search {
         };
 
         if core.waits_for_cluster() {
-            // After a long silence, the backoff is longer than an election takes.
+            // A node is up, so retry soon: the backoff may have grown longer than an election.
             self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
             self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
             self.cap_deadlines(now);
@@ -263,13 +268,13 @@ impl Search {
             return;
         }
 
-        let before = directory.epoch();
+        let previous_epoch = directory.epoch();
         if !directory.learn(&report.membership) {
             self.counters.nothing_new += 1;
             return;
         }
         verify!(
-            directory.epoch() > before,
+            directory.epoch() > previous_epoch,
             "a client adopts only a newer membership"
         );
         verify!(
@@ -279,7 +284,7 @@ impl Search {
 
         self.counters.found += 1;
         // Don't log the initial discovery: a front end creates a client per session.
-        if before != 0 {
+        if previous_epoch != 0 {
             tracing::info!(
                 epoch = directory.epoch(),
                 nodes = ?directory.nodes(),
@@ -289,8 +294,8 @@ impl Search {
         core.set_nodes(now, &directory.addresses());
     }
 
-    /// Returns whether `report` is from our cluster, after adopting it if we have none or ours is
-    /// gone.
+    /// Returns whether `report` belongs to the client's cluster. Adopts the report's cluster first
+    /// if the client has none yet, or its own appears to have been replaced.
     fn follow_cluster(
         &mut self,
         now: Instant,
@@ -312,16 +317,19 @@ impl Search {
         }
 
         if ours != 0 {
-            let Some(since) = core.silent_since() else {
+            let Some(silent_since) = core.silent_since() else {
                 return false;
             };
-            let silent_for = now.since(since);
+            let silent_for = now.since(silent_since);
+
+            // A reply restarts the time without service.
             self.unserved_since
-                .take_if(|unserved| *unserved < core.last_heard());
-            let unserved_for = now.since(*self.unserved_since.get_or_insert(since));
-            let is_gone = self.own_heard <= since;
-            let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * self.silence;
-            if silent_for < 2 * self.silence || !(is_gone || is_replaced) {
+                .take_if(|since| *since < core.last_heard());
+            let unserved_since = *self.unserved_since.get_or_insert(silent_since);
+
+            let is_unreachable = self.own_heard <= silent_since;
+            let is_leaderless = now.since(unserved_since) >= SILENCES_WITHOUT_LEADER * self.silence;
+            if silent_for < 2 * self.silence || !(is_unreachable || is_leaderless) {
                 guard!("client-leaves-live-cluster");
                 return false;
             }
@@ -343,7 +351,7 @@ impl Search {
         self.cap_deadlines(self.asked_at.unwrap_or(Instant::ZERO));
     }
 
-    /// Caps the deadlines of queries in flight at `from + TIMEOUT`.
+    /// Caps the deadlines of queries that haven't been cancelled at `from + TIMEOUT`.
     fn cap_deadlines(&mut self, from: Instant) {
         for deadline in self.asked.values_mut() {
             if *deadline != Instant::FAR_FUTURE {
@@ -373,7 +381,7 @@ impl Search {
         }
     }
 
-    /// Returns `false` if the client's queue is full.
+    /// Sends a `members` query to `node`. Returns `false` if the client's queue is full.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
             return false;

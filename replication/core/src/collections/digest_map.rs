@@ -1,5 +1,3 @@
-//! A deterministic hash map keyed by request identity.
-
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 

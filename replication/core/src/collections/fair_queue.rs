@@ -1,15 +1,13 @@
-//! Round-robin queueing across client keys, so that a greedy client only delays itself.
-//!
-//! Within one key, single-packet items may overtake larger ones. A bundle uses one turn per
-//! operation. See docs/internals/protocol/flow-control.md.
+//! Round-robin queueing across client keys, so that a greedy client only delays itself. See
+//! docs/internals/protocol/flow-control.md.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use r2p2::congestion::Turns;
 use r2p2::wire::PAYLOAD_MAX;
 
-/// Serves client keys round-robin. Within a key, items of the same class (single-packet or
-/// multi-packet) stay in order.
+/// Serves client keys round-robin, one turn per operation. A key's items stay in order, except that
+/// single-packet items may overtake larger ones.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
     /// The next items to be dequeued, in their final order. On the fast path (one key,
@@ -43,7 +41,6 @@ struct MultiPacket<T> {
     queued: Queued<T>,
 }
 
-/// The backlog of one client key.
 #[derive(Debug)]
 struct Lanes<T> {
     short: VecDeque<Queued<T>>,
@@ -67,17 +64,18 @@ impl<T> Lanes<T> {
         self.short.is_empty() && self.long.is_empty()
     }
 
+    /// Takes the next item, letting a limited number of single-packet items overtake a larger one.
     fn pop(&mut self) -> Option<Queued<T>> {
-        let Some(long) = self.long.front() else {
+        let Some(large) = self.long.front() else {
             return self.short.pop_front();
         };
-        if !self.short.is_empty() && self.turns.may_overtake(long.packets) {
+        if !self.short.is_empty() && self.turns.may_overtake(large.packets) {
             self.turns.on_overtaken();
             return self.short.pop_front();
         }
 
         self.turns.on_large_sent();
-        self.long.pop_front().map(|long| long.queued)
+        self.long.pop_front().map(|large| large.queued)
     }
 }
 
@@ -120,7 +118,8 @@ impl<T> FairQueue<T> {
     #[inline]
     pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
         let queued = Queued { operations, item };
-        if (self.sole_key == Some(key) && len <= PAYLOAD_MAX) || self.is_empty() {
+        let stays_on_fast_path = self.sole_key == Some(key) && len <= PAYLOAD_MAX;
+        if stays_on_fast_path || self.is_empty() {
             self.sole_key = Some(key);
             self.front.push_back(queued);
         } else {
@@ -155,7 +154,8 @@ impl<T> FairQueue<T> {
         self.backlog_len += 1;
     }
 
-    /// Returns the item at `position`, fixing the order up to there until the next push.
+    /// Returns the item at `position` in dequeue order, scheduling items from the backlog as
+    /// needed. That order holds until the next push.
     #[inline]
     pub(crate) fn get(&mut self, position: usize) -> Option<&T> {
         while self.front.len() <= position {

@@ -1,4 +1,2 @@
-//! Protocol-independent containers.
-
 pub(crate) mod digest_map;
 pub(crate) mod fair_queue;

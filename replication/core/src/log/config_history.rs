@@ -1,5 +1,3 @@
-//! History of a configuration value that log entries set, such as the membership.
-
 use std::collections::VecDeque;
 
 use crate::id::LogIndex;
@@ -81,7 +79,7 @@ impl<T> ConfigHistory<T> {
         self.changes.push_back(Change { index, value });
     }
 
-    /// Undoes the change, if any, made by the last log entry, at `index`.
+    /// Undoes the latest change if the entry at `index` made it.
     pub(crate) fn roll_back(&mut self, index: LogIndex) {
         if self.since() == Some(index) {
             self.changes.pop_back();
@@ -100,7 +98,7 @@ impl<T> ConfigHistory<T> {
             self.base = change.value;
         }
         verify!(
-            self.indices().all(|changed| changed > index),
+            self.indices().all(|change_index| change_index > index),
             "the base has the value of the removed entries"
         );
     }

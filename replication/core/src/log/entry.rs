@@ -72,10 +72,8 @@ pub struct RequestHead {
     pub only_reads: bool,
     /// Whether the client key has operator permission, which services may check.
     pub operates: bool,
-    /// Whether the leader has told all replicas to refuse this operation, either for the quota or
-    /// because `classify` panicked (docs/internals/protocol/divergence.md#panics).
-    ///
-    /// Only set in log entries. Bundles use a per-operation mask instead.
+    /// Whether all replicas refuse this operation, for the quota or because `classify` panicked
+    /// (docs/internals/protocol/divergence.md#panics). Only set in log entries; bundles use a mask.
     pub is_refused: bool,
     /// Whether the refusals in this entry are due to the quota.
     pub is_over_quota: bool,
@@ -166,24 +164,23 @@ impl RequestHead {
         }
     }
 
-    /// Returns the operations in `body` if the request is a bundle.
-    ///
-    /// Nodes reject malformed bundles from clients. Should one get this far, every replica treats
-    /// it as a single operation.
+    /// Returns the operations in `body` if the request is a well-formed bundle. Every replica
+    /// treats a malformed one as a single operation.
     #[inline]
     pub fn items<'a>(&self, body: &'a [u8]) -> Option<Items<'a>> {
         let Bundling::Bundle { count, .. } = self.bundling else {
             return None;
         };
+        // Only sessions can have bundles.
         self.session?;
         Items::parse(body, self.rid, count)
     }
 
-    /// Calls `each` with the head and body of every operation, in order.
+    /// Calls `visit` with the head and body of every operation, in order.
     #[inline]
-    pub fn for_each_operation(&self, body: Bytes, mut each: impl FnMut(Self, Bytes)) {
+    pub fn for_each_operation(&self, body: Bytes, mut visit: impl FnMut(Self, Bytes)) {
         let Some(items) = self.items(&body) else {
-            each(*self, body);
+            visit(*self, body);
             return;
         };
         for item in items {
@@ -198,7 +195,7 @@ impl RequestHead {
                 bundling: Bundling::Member,
                 ..*self
             };
-            each(head, body.slice(item.body));
+            visit(head, body.slice(item.body));
         }
     }
 
@@ -239,15 +236,12 @@ impl RequestHead {
     }
 }
 
-/// Computes the 128-bit keyed hash that identifies a request in the unordered set, the log and
-/// Fetch messages.
+/// Computes the 128-bit keyed hash that identifies a request.
 ///
 /// Within a session it covers the client id, sequence number and body, so retransmissions share an
-/// identity. Otherwise it covers the client's address, [`RequestHead::number`] (the nonce, when
-/// opening a session) and the body, so identical bytes from two clients are distinct requests.
-///
-/// It always covers the client key `owner`. Otherwise a client could forge the next operation of
-/// someone else's session and have the real one dropped as a duplicate.
+/// identity. Otherwise it covers the client's address, [`RequestHead::number`] and the body. The
+/// client key `owner` is always included, so that a client can't get another session's next
+/// operation dropped as a duplicate by forging it.
 pub fn identity(
     key: &DigestKey,
     client: Address,
@@ -260,14 +254,14 @@ pub fn identity(
     const SESSIONLESS: u64 = 1 << 63;
     const OPEN: u64 = 1 << 62;
 
-    let address = || match client.ipv4() {
+    let address_word = || match client.ipv4() {
         Some(_) => client.word(),
         // An IPv6 address doesn't fit, so hash it. The key stops clients from choosing a collision.
         None => r2p2::digest_of(key, [0; 3], &client.to_bytes()).0 as u64 >> 2,
     };
     let (scope, number) = match session {
-        None => (SESSIONLESS | address(), number),
-        Some(session) if session.client == 0 => (OPEN | address(), session.seq),
+        None => (SESSIONLESS | address_word(), number),
+        Some(session) if session.client == 0 => (OPEN | address_word(), session.seq),
         Some(session) => (session.client, session.seq),
     };
 
@@ -345,9 +339,9 @@ impl Entry {
     /// Number of operations that are reads.
     pub const fn reads(&self) -> u8 {
         match self.request.bundling {
-            Bundling::Bundle { reads, .. } if !self.read_only => reads.count_ones() as u8,
             _ if self.read_only => self.request.operations(),
-            _ => 0,
+            Bundling::Bundle { reads, .. } => reads.count_ones() as u8,
+            Bundling::Alone | Bundling::Member => 0,
         }
     }
 
@@ -437,17 +431,13 @@ const ONLY_READS_BIT: u32 = 1 << 31;
 const OPERATES_BIT: u32 = 1 << 29;
 const OVER_QUOTA_BIT: u32 = 1 << 27;
 
-/// Marks a bundle. Bundles are smaller than 64 KiB, so the length fits in the two low bytes and the
-/// third holds the number of operations.
-///
-/// The 8-byte `first_unacked` field is split in two: the read mask, and the distance from
-/// `first_unacked` to the bundle's sequence number.
+/// Marks a bundle. Its length fits in the two low bytes, and the third holds the operation count.
+/// The `first_unacked` field holds the read mask and the distance from `first_unacked` to `seq`.
 const BUNDLE_BIT: u32 = 1 << 30;
 
-/// Marks a refused operation, or a bundle that contains at least one.
-///
-/// For such a bundle, the `first_unacked` field holds a base-3 number instead. The low digits
-/// describe one operation each (0 = write, 1 = read, 2 = refused), and the rest hold the distance.
+/// Marks a refused operation, or a bundle with one. Such a bundle's `first_unacked` field is a
+/// base-3 number: one low digit per operation (0 = write, 1 = read, 2 = refused), then the
+/// distance.
 const REFUSED_BIT: u32 = 1 << 28;
 
 /// Maximum distance from a session's `first_unacked` to a bundle's sequence number.
@@ -464,14 +454,16 @@ pub(crate) const HEAD_LEN: usize = 68;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
+/// Encodes a request head. See [`BUNDLE_BIT`] and [`REFUSED_BIT`] for how bundles are packed.
 pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
+    // A sessionless request stores its nonce in place of the sequence number.
     let session = head.session.unwrap_or(Session {
         client: 0,
         seq: head.nonce,
         first_unacked: 0,
     });
 
-    let (mut len_flags, unacked) = match head.bundling {
+    let (mut len_flags, unacked_field) = match head.bundling {
         Bundling::Bundle {
             count,
             reads,
@@ -515,11 +507,12 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
     bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
-    bytes[44..52].copy_from_slice(&unacked.to_be_bytes());
+    bytes[44..52].copy_from_slice(&unacked_field.to_be_bytes());
     bytes[52..].copy_from_slice(&head.identity.0.to_be_bytes());
     bytes
 }
 
+/// The inverse of [`head_bytes`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at =

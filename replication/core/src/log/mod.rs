@@ -1,7 +1,7 @@
 //! The Raft log.
 //!
-//! Recent entries are held in memory with their bodies. For older entries that are still in the
-//! WAL, only the terms are. See docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! Recent entries are held in memory. For older entries that are still in the WAL, only the terms
+//! are in memory (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! | Entries | Location | Access |
 //! |---|---|---|
@@ -38,8 +38,8 @@ use crate::membership::Membership;
 use crate::service::Descriptor;
 use crate::storage::{self, HardState, StoredRecord, Terms};
 
-/// Limits the entries returned to the `raft` crate per call. Before an election it scans all
-/// unapplied entries for membership changes, which is wasted work because we hide their contents.
+/// Limits the entries returned to the `raft` crate per call, to shorten its scan for membership
+/// changes before an election. The scan never finds any, because we hide the entries' contents.
 const RAFT_ENTRIES_MAX: u64 = 1024;
 
 /// Limits on the in-memory log. Exceeding either maximum evicts the oldest applied entries.
@@ -51,9 +51,9 @@ pub struct Retention {
     pub bytes_max: usize,
     /// Minimum number of recent requests that [`Log::find`] covers, provided they are in memory.
     ///
-    /// This is at least the number of entries that can await execution, so anything older has been
-    /// executed. It can only reach the leader again as a client retransmission, which the session
-    /// table deduplicates; followers leave such old requests out of ForwardIds.
+    /// Covers all entries that can await execution. An older request can only reach the leader
+    /// again as a client retransmission, which the session table deduplicates, because followers
+    /// leave it out of ForwardIds.
     pub requests_min: usize,
 }
 
@@ -76,8 +76,7 @@ pub struct LogRecord {
     pub entry: Entry,
     /// The body, which may be empty.
     pub body: Bytes,
-    /// When the request's first packet arrived at this node. The request keeps this time if its
-    /// entry is overwritten and it has to be ordered again.
+    /// When the request's first packet arrived at this node. Kept if the request is ordered again.
     pub at: Instant,
 }
 
@@ -163,11 +162,9 @@ impl Log {
         }
     }
 
-    /// Extends an empty log backwards with older entries from the WAL.
-    ///
-    /// This is a no-op unless `wal` contains the entry just before the start of the log. The
-    /// added entries are only good for sending to peers, because their membership and settings are
-    /// unknown.
+    /// Extends an empty log backwards with older entries from the WAL, if `wal` contains the entry
+    /// just before the log's start. They can only be sent to peers, because their membership and
+    /// settings are unknown.
     pub fn with_earlier(self, wal: &Terms) -> Self {
         if wal.term_at(self.last()) != Some(self.last_term()) {
             return self;
@@ -190,12 +187,11 @@ impl Log {
         }
     }
 
-    /// Returns the log time at `index`, which must be at least `first() - 1`.
+    /// Returns the log time at `index`, which must be at least `first() - 1`. The first entry of a
+    /// term has no timestamp and inherits its predecessor's.
     ///
-    /// The first entry of a term has no timestamp and inherits its predecessor's.
-    ///
-    /// Overwritten entries must not affect the result: their timestamps may be far ahead, and a
-    /// leader resuming from such a time would expire all leases at once.
+    /// Overwritten entries must not count: a leader that resumed from their possibly far later time
+    /// would expire all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
         (self.first()..=index)
             .rev()
@@ -219,10 +215,8 @@ impl Log {
         self.settings.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Whether the service version is still unset at `index`.
-    ///
-    /// Until an entry sets it, each node encodes the state as its own binary defines it, so these
-    /// early entries must not be replaced by a snapshot.
+    /// Whether the service version is still unset at `index`. Until it is set, nodes may encode the
+    /// state differently, so a snapshot must not replace these entries.
     pub fn precedes_version(&self, index: LogIndex) -> bool {
         self.settings_at(index).service_version() == 0
     }
@@ -263,8 +257,8 @@ impl Log {
         self.memberships.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Index of the latest settings or membership entry, or of the snapshot that the log was
-    /// created from if that covers the entry.
+    /// Index of the latest settings or membership entry, or of the initial snapshot if that covers
+    /// it.
     pub fn config_index(&self) -> LogIndex {
         self.memberships
             .changed_at()
@@ -299,9 +293,8 @@ impl Log {
         self.records.get(usize::try_from(offset).ok()?)
     }
 
-    /// Returns the entry at `index` from memory or the read cache.
-    ///
-    /// A cache miss queues a WAL read and returns `None`, so the caller should retry later.
+    /// Returns the entry at `index` from memory or the read cache. A miss queues a WAL read and
+    /// returns `None`, so retry later.
     #[inline]
     pub fn read(&self, index: LogIndex) -> Option<&LogRecord> {
         if let Some(record) = self.get(index) {
@@ -337,20 +330,16 @@ impl Log {
         }
     }
 
-    /// Index of the latest entry for this request.
+    /// Index of the latest entry for this request, if it is [recent](Retention::requests_min).
     ///
-    /// Only recent requests are indexed (see [`Retention::requests_min`]), so `None` doesn't prove
-    /// absence. If such a request is ordered again, the session table deduplicates it on execution.
-    ///
-    /// Entries from an earlier cluster are ignored, because they may refer to a session that was
-    /// lost in a recovery and whose id has been reused. See
-    /// docs/internals/protocol/clusters.md#timelines.
+    /// Ignores entries from an earlier cluster, whose session ids may have been reused after a
+    /// recovery (docs/internals/protocol/clusters.md#timelines).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
         let cluster = self.settings_at(index).cluster;
-        let is_own = cluster.agrees_with(self.settings().cluster);
-        guard!("copy-of-earlier-cluster", !is_own);
-        if is_own { Some(index) } else { None }
+        let is_same_cluster = cluster.agrees_with(self.settings().cluster);
+        guard!("copy-of-earlier-cluster", !is_same_cluster);
+        if is_same_cluster { Some(index) } else { None }
     }
 
     /// Body of a recent request. Unlike [`Self::find`], this includes earlier clusters' entries, so
@@ -450,19 +439,14 @@ impl Log {
         removed
     }
 
-    /// Whether applied entries may be evicted from memory.
-    ///
-    /// No snapshot can be taken until the service version is set, so until then a lagging follower
-    /// needs the entries to catch up.
+    /// Whether applied entries may be evicted from memory. Until the service version is set,
+    /// lagging followers need them, because no snapshot can be taken.
     pub fn may_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
 
-    /// Evicts the oldest entries, up to `applied`, until the log is within `retention`. Returns the
-    /// number evicted.
-    ///
-    /// Nothing else prunes the request index, so results of [`Self::find`] stay valid until the
-    /// next call.
+    /// Evicts the oldest entries, up to `applied`, until the log is within `retention`, and returns
+    /// how many. Results of [`Self::find`] stay valid until the next call.
     pub fn compact(&mut self, applied: LogIndex, retention: &Retention) -> usize {
         self.request_index.rotate(retention.requests_min);
 
@@ -474,6 +458,7 @@ impl Log {
             let Some(record) = self.records.pop_front() else {
                 break;
             };
+            // If the WAL still has the entry, remember its term so that it can be read back.
             if index > self.wal_base {
                 self.in_wal.put(index, [record.term]);
             } else {
@@ -490,17 +475,16 @@ impl Log {
         evicted
     }
 
-    /// Checks the log's invariants.
     pub(crate) fn check(&self) -> Result<(), String> {
         let first = self.first();
         let mut bytes = 0;
-        let mut memberships = Vec::new();
-        let mut settings = Vec::new();
+        let mut membership_indexes = Vec::new();
+        let mut settings_indexes = Vec::new();
         for (record, index) in self.records.iter().zip(first..) {
             bytes += record.bytes();
             match record.entry.kind {
-                EntryKind::Membership => memberships.push(index),
-                EntryKind::Settings => settings.push(index),
+                EntryKind::Membership => membership_indexes.push(index),
+                EntryKind::Settings => settings_indexes.push(index),
                 _ => {}
             }
         }
@@ -510,8 +494,16 @@ impl Log {
         );
 
         let in_memory = |index: &LogIndex| *index >= first;
-        let histories_match = self.memberships.indices().filter(in_memory).eq(memberships)
-            && self.settings.indices().filter(in_memory).eq(settings);
+        let histories_match = self
+            .memberships
+            .indices()
+            .filter(in_memory)
+            .eq(membership_indexes)
+            && self
+                .settings
+                .indices()
+                .filter(in_memory)
+                .eq(settings_indexes);
         invariant!(
             histories_match,
             "exactly the entries of the log set its memberships and settings"
@@ -533,7 +525,6 @@ impl Log {
     }
 }
 
-/// Access to WAL-only entries.
 impl Log {
     /// Records that the WAL no longer holds the entries up to `index`.
     pub(crate) fn forget_wal_up_to(&mut self, index: LogIndex) {
@@ -551,28 +542,24 @@ impl Log {
             .pop_pending(|index| readable.contains(&index))
     }
 
-    /// Whether any WAL reads are queued.
     pub(crate) fn has_pending_reads(&self) -> bool {
         self.read_cache.has_pending()
     }
 
-    /// Whether the read queue is full, in which case [`Self::read`] may have missed without
-    /// queueing a read.
+    /// Whether the read queue is full, so that [`Self::read`] may have missed without queueing.
     pub(crate) fn is_read_queue_full(&self) -> bool {
         self.read_cache.is_full()
     }
 
-    /// Caches `records` read from the WAL, starting at index `first`.
-    ///
-    /// # Errors
-    /// [`storage::StorageError::Damaged`] if the records differ from those that were written.
+    /// Caches `records` read from the WAL, starting at `first`. Fails if they differ from what was
+    /// written.
     pub(crate) fn put_in_read_cache(
         &mut self,
         now: Instant,
         first: LogIndex,
         records: Vec<StoredRecord>,
     ) -> Result<(), storage::StorageError> {
-        // Later records may not be committed.
+        // Skip records that are still in memory: those may be uncommitted.
         let records = (first..self.first())
             .zip(records)
             .map(|(index, record)| LogRecord::from_stored(now, index, record))
@@ -594,10 +581,9 @@ impl Log {
         Ok(())
     }
 
-    /// Frees the read cache if it has been idle since the last call. `uses_before` carries the use
-    /// count between calls.
-    pub(crate) fn drop_read_cache_if_idle(&mut self, uses_before: &mut u64) {
-        self.read_cache.drop_if_idle(uses_before);
+    /// Frees the read cache if it has been idle since the last call, which set `last_use_count`.
+    pub(crate) fn drop_read_cache_if_idle(&mut self, last_use_count: &mut u64) {
+        self.read_cache.drop_if_idle(last_use_count);
     }
 
     /// Number of contiguous runs of entries in the read cache.
@@ -608,9 +594,6 @@ impl Log {
 
 impl LogRecord {
     /// Decodes and validates the stored record at `index`.
-    ///
-    /// # Errors
-    /// [`storage::StorageError::Damaged`] if the record is malformed.
     pub fn from_stored(
         now: Instant,
         index: LogIndex,
@@ -696,19 +679,20 @@ impl Storage for Log {
         );
 
         // The trait requires us to return at least one entry.
-        let limit = max_size
+        let count_max = max_size
             .into()
-            .map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1));
-        let high = high.min(low.saturating_add(limit.min(RAFT_ENTRIES_MAX)));
+            .map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1))
+            .min(RAFT_ENTRIES_MAX);
+        let high = high.min(low.saturating_add(count_max));
 
-        let entry = |index| {
+        let entry_without_data = |index| {
             Some(RaftEntry {
                 term: self.term_at(index)?,
                 index,
                 ..RaftEntry::default()
             })
         };
-        Ok((low..high).filter_map(entry).collect())
+        Ok((low..high).filter_map(entry_without_data).collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

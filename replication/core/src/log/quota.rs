@@ -23,11 +23,11 @@ impl Quota {
             .unwrap_or(Self::WITHOUT_DISKS)
     }
 
-    /// Derives the largest default that a majority can hold, given each voter's disk size if known.
-    /// Returns `None` if the current default should stay.
+    /// Computes the largest default quota that a majority of the voters' disks can hold. Returns
+    /// `None` if the current default should stay.
     pub(crate) fn derive(self, disk_sizes: impl Iterator<Item = Option<u64>>) -> Option<Self> {
         let mut voters = 0_usize;
-        let mut known = Vec::new();
+        let mut disk_quotas = Vec::new();
         for size in disk_sizes {
             voters += 1;
             if let Some(size) = size {
@@ -35,26 +35,20 @@ impl Quota {
                     available: size,
                     size,
                 };
-                known.push(empty_disk.quota());
+                disk_quotas.push(empty_disk.quota());
             }
         }
-        known.sort_unstable();
+        disk_quotas.sort_unstable();
 
         // The unknown disks could be the smallest or the largest, so we only get a range.
         let majority = voters / 2 + 1;
-        let at_least = known[known.len().checked_sub(majority)?];
-        let at_most = known[voters - majority];
-        let next = self
-            .derived
-            .unwrap_or(Self::WITHOUT_DISKS)
-            .clamp(at_least, at_most);
+        let lower_bound = disk_quotas[disk_quotas.len().checked_sub(majority)?];
+        let upper_bound = disk_quotas[voters - majority];
+        let current = self.derived.unwrap_or(Self::WITHOUT_DISKS);
+        let next = current.clamp(lower_bound, upper_bound);
 
-        // Ignore small changes: each costs an entry, and ZFS reports a size that varies with pool
-        // usage.
-        if self
-            .derived
-            .is_some_and(|current| current.abs_diff(next) <= current / 100)
-        {
+        // Ignore changes within 1%: each costs an entry, and ZFS reports a fluctuating size.
+        if self.derived.is_some() && current.abs_diff(next) <= current / 100 {
             return None;
         }
 

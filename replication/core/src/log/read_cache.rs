@@ -1,8 +1,7 @@
 //! Cache of log entries read back from the WAL.
 //!
-//! A miss queues a read of a *run* of consecutive entries, and the caller retries once it
-//! completes. Lookups use interior mutability because the node's components only get a shared
-//! reference to the log.
+//! A miss queues a read of a *run* of consecutive entries, and the caller retries later. Lookups
+//! use interior mutability because callers only have a shared reference to the log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -47,10 +46,10 @@ impl Run {
 
 /// Number of bytes to read from the WAL at a time.
 pub(crate) fn run_bytes(retention: &Retention) -> usize {
-    let kept = retention
+    let retained_bytes = retention
         .bytes_max
         .min(retention.entries_max.saturating_mul(ENTRY_LEN));
-    (kept / 8).min(RUN_BYTES_MAX)
+    (retained_bytes / 8).min(RUN_BYTES_MAX)
 }
 
 impl ReadCache {
@@ -109,21 +108,23 @@ impl ReadCache {
             .sort_by_key(|run| std::cmp::Reverse(run.last_used.get()));
         self.runs.insert(0, run);
 
-        let mut total = 0;
+        let mut total_bytes = 0;
         let within_budget = self
             .runs
             .iter()
             .take_while(|run| {
-                total += run.bytes;
-                total <= RUNS_MAX * RUN_BYTES_MAX
+                total_bytes += run.bytes;
+                total_bytes <= RUNS_MAX * RUN_BYTES_MAX
             })
             .count();
         self.runs.truncate(within_budget.clamp(RUNS_MIN, RUNS_MAX));
     }
 
-    pub(super) fn drop_if_idle(&mut self, uses_before: &mut u64) {
-        let uses = self.uses.get();
-        if std::mem::replace(uses_before, uses) == uses {
+    pub(super) fn drop_if_idle(&mut self, last_use_count: &mut u64) {
+        let use_count = self.uses.get();
+        let is_idle = *last_use_count == use_count;
+        *last_use_count = use_count;
+        if is_idle {
             self.runs = Vec::new();
         }
     }

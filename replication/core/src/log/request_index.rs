@@ -1,8 +1,7 @@
 //! Maps the identities of recent requests to their log indexes.
 //!
-//! The index has two generations and drops the older one wholesale, so eviction needs no lookups.
-//! With a single map over 65,536 entries, that lookup missed every CPU cache and was a node's most
-//! expensive step per operation.
+//! The index has two generations and drops the older one wholesale, so that eviction needs no
+//! lookups, which would miss the CPU caches.
 
 use r2p2::Digest;
 
@@ -36,16 +35,16 @@ impl RequestIndex {
             .copied()
     }
 
-    /// Rotates the generations once the young one holds `span` requests.
-    pub(crate) fn rotate(&mut self, span: usize) {
-        if self.young.len() < span {
+    /// Rotates the generations once the young one holds `generation_len` requests.
+    pub(crate) fn rotate(&mut self, generation_len: usize) {
+        if self.young.len() < generation_len {
             return;
         }
 
         std::mem::swap(&mut self.young, &mut self.old);
         // `clear` is linear in the capacity, which is huge after a restart has inserted the whole
         // log.
-        if self.young.capacity() > 4 * span {
+        if self.young.capacity() > 4 * generation_len {
             self.young = digest_map();
         }
         self.young.clear();

@@ -189,7 +189,7 @@ impl Settings {
         let [first_index, first_token, began_ns, token_lead, lease_wait_s] =
             self.timeline.to_numbers();
 
-        let spared = self
+        let callbacks_only = self
             .skipped
             .iter()
             .filter(|(_, skip)| **skip == Skip::CALLBACKS)
@@ -203,6 +203,7 @@ impl Settings {
         if needs_masks {
             skipped_parts.extend(self.skipped.values().map(|skip| skip.0));
         }
+
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service: self.service.emit(),
@@ -216,7 +217,7 @@ impl Settings {
             request_max: self.request_max as u64,
             seed: self.seed,
             skipped: self.skipped.keys().copied().collect(),
-            spared,
+            spared: callbacks_only,
             skipped_parts,
             revoked: self.revoked.clone(),
             first_index,
@@ -229,7 +230,7 @@ impl Settings {
         };
         let bytes = message.encode_to_vec();
 
-        // The encoding saturates a very large expiry, so leave that out of the comparison.
+        // Encoding caps a very large expiry, so leave it out of the comparison.
         let round_trips = |mut parsed: Self| {
             parsed.sessions.session_expiry = session_expiry;
             parsed == *self
@@ -248,7 +249,7 @@ impl Settings {
             return None;
         }
 
-        let message_len = |len: u64| {
+        let valid_len = |len: u64| {
             usize::try_from(len)
                 .ok()
                 .filter(|len| (1..=MESSAGE_LEN_MAX).contains(len))
@@ -261,6 +262,7 @@ impl Settings {
             };
             (*index, skip)
         });
+
         let settings = Self {
             cluster: ClusterId(message.cluster),
             service: Arc::new(Descriptor::parse(&message.service)?),
@@ -272,8 +274,8 @@ impl Settings {
                 seq_window: message.seq_window,
                 cache_bytes_max: usize::try_from(message.reply_cache_bytes_max).ok()?,
             },
-            reply_max: message_len(message.reply_max)?,
-            request_max: message_len(message.request_max)?,
+            reply_max: valid_len(message.reply_max)?,
+            request_max: valid_len(message.request_max)?,
             seed: message.seed,
             skipped: skipped.collect(),
             revoked: message.revoked,
@@ -304,9 +306,6 @@ impl Settings {
     }
 
     /// Returns a copy with the setting `name` changed to `value`.
-    ///
-    /// # Errors
-    /// See [`SettingError`].
     pub fn with(&self, name: &str, value: u64) -> Result<Self, SettingError> {
         let Some(key) = KEYS.iter().find(|key| key.name == name) else {
             return Err(SettingError::Unknown {
@@ -319,14 +318,14 @@ impl Settings {
         (key.set)(&mut next, value);
         let cache_min = (next.reply_max + REPLY_COST) as u64;
 
-        // Nodes would adopt a new limit at different times, and meanwhile reject bodies that
-        // entries need.
+        // Nodes would adopt a new limit at different times, and could reject bodies in the log.
         if name == "limits.request_max" && next.request_max != self.request_max {
             return Err(SettingError::Fixed { name });
         }
         if !(min..=max).contains(&value) {
             return Err(SettingError::OutOfRange { name, min, max });
         }
+        // The reply cache must be able to hold the largest reply.
         if matches!(name, "limits.reply_max" | CACHE)
             && (next.sessions.cache_bytes_max as u64) < cache_min
         {
@@ -352,9 +351,6 @@ impl Settings {
     }
 
     /// Returns a copy with the client key `key` revoked, or reinstated if `undo` is set.
-    ///
-    /// # Errors
-    /// See [`SettingError`].
     pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
         if key == 0 || ClientKey::is_owner(key) {
             return Err(SettingError::Irrevocable { key });

@@ -45,7 +45,7 @@ pub(crate) const ENDS: [Option<SessionEnd>; 3] =
     [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
 /// Stores [`TickEntry::goes_back`] in the top bit of the encoded clock.
-const GOES_BACK: u64 = 1 << 63;
+const GOES_BACK_BIT: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
 const UPDATE_LEN: usize = 45;
@@ -53,15 +53,15 @@ const UPDATE_LEN: usize = 45;
 impl TickEntry {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
-        let mut head = self.clock.unwrap_or_default().as_nanos();
+        let mut clock_word = self.clock.unwrap_or_default().as_nanos();
         if self.goes_back {
-            head |= GOES_BACK;
+            clock_word |= GOES_BACK_BIT;
         }
 
         let mut buf = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
-        buf.put_u64(head);
+        buf.put_u64(clock_word);
         for update in &self.updates {
-            let end = ENDS.iter().position(|end| *end == update.end);
+            let end_code = ENDS.iter().position(|end| *end == update.end);
             buf.put_u64(update.client);
             buf.put_u64(update.acknowledged);
             buf.put_slice(&update.address.ipv6().octets());
@@ -69,7 +69,7 @@ impl TickEntry {
             buf.put_u16(update.rid);
             buf.put_u32(update.number);
             buf.put_u32(update.key);
-            buf.put_u8(end.unwrap_or_default() as u8);
+            buf.put_u8(end_code.unwrap_or_default() as u8);
         }
 
         verify!(
@@ -82,12 +82,12 @@ impl TickEntry {
     /// Decodes untrusted bytes. Returns `None` if a value is out of range or the updates are
     /// unsorted.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let head = bytes.try_get_u64().ok()?;
-        let clock = match head & !GOES_BACK {
+        let clock_word = bytes.try_get_u64().ok()?;
+        let clock = match clock_word & !GOES_BACK_BIT {
             0 => None,
             nanos => Some(UnixTime::from_nanos(nanos)),
         };
-        let goes_back = head & GOES_BACK != 0;
+        let goes_back = clock_word & GOES_BACK_BIT != 0;
 
         let (updates, rest) = bytes.as_chunks::<UPDATE_LEN>();
         if !rest.is_empty() || updates.len() > UPDATES_MAX {

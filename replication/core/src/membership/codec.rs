@@ -8,7 +8,6 @@ use r2p2::Address;
 use super::{Addresses, HostName, MEMBERS_MAX, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
 
-/// One per possible node id.
 const REMOVED_MAX: usize = NodeId::MAX as usize;
 
 #[derive(Clone, PartialEq, Message)]
@@ -60,15 +59,15 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
         role: ROLES
             .iter()
             .position(|role| *role == member.role)
-            .map_or(0, |at| at as u32 + 1),
+            .map_or(0, |index| index as u32 + 1),
         peers: address_word(member.addresses.peers),
         requests: address_word(member.addresses.requests),
         group_requests: member.addresses.group_requests.map(address_word),
         ipv6: member
             .addresses
             .all()
-            .filter(|at| at.ipv4().is_none())
-            .flat_map(|at| at.ipv6().octets())
+            .filter(|address| address.ipv4().is_none())
+            .flat_map(|address| address.ipv6().octets())
             .collect(),
         name: membership
             .names
@@ -94,6 +93,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
     .encode_to_vec()
 }
 
+/// Decodes untrusted bytes. Each node may appear only once, as a member or as removed.
 pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     let proto = MembershipProto::decode(bytes).ok()?;
     if proto.members.len() > MEMBERS_MAX || proto.removed.len() > REMOVED_MAX {
@@ -169,18 +169,19 @@ fn address_word(address: Address) -> u64 {
     }
 }
 
-/// The inverse of [`address_word`].
+/// The inverse of [`address_word`]. Takes an IPv6 address's octets from `ipv6`.
 fn decode_address<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
+    let port = word as u16;
     match u32::try_from(word >> 16) {
-        Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), word as u16)),
-        Err(_) if word >> 16 == IPV6 >> 16 => Some(Address::new(*ipv6.next()?, word as u16)),
+        Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), port)),
+        Err(_) if word >> 16 == IPV6 >> 16 => Some(Address::new(*ipv6.next()?, port)),
         Err(_) => None,
     }
 }
 
-fn id(raft: u64) -> Option<MemberId> {
-    let node = raft >> 32;
-    let incarnation = raft as u32;
+fn id(raft_id: u64) -> Option<MemberId> {
+    let node = raft_id >> 32;
+    let incarnation = raft_id as u32;
     if !(1..=u64::from(NodeId::MAX)).contains(&node) || incarnation == 0 {
         return None;
     }

@@ -3,7 +3,6 @@
 pub struct HostName(Box<str>);
 
 impl HostName {
-    /// The DNS limit, including a trailing dot.
     const LEN_MAX: usize = 254;
 
     /// Parses a host name, or returns `None` if it is invalid.

@@ -2,10 +2,9 @@
 //!
 //! A [`Membership`](crate::log::entry::EntryKind::Membership) entry contains the *complete*
 //! membership. As in §4.1 of the Raft dissertation, a node uses the latest one in its log,
-//! committed or not, and falls back if that entry is truncated. It therefore never campaigns or
-//! votes under a membership older than one it acknowledged, and can restart from the log alone. The
-//! `raft` crate instead switches when the entry is applied, which is only safe with a durable
-//! commit index, and we don't have one.
+//! committed or not, so it never votes under a membership older than one it acknowledged, and can
+//! restart from the log alone. The `raft` crate instead switches on apply, which is only safe with
+//! a durable commit index.
 //!
 //! Changes happen one at a time. New members start as learners, and voters are added and removed by
 //! joint consensus. This module only computes transitions; [`crate::Node`] decides when to propose
@@ -116,13 +115,13 @@ impl MemberRole {
 impl Membership {
     /// Creates a group's initial membership.
     pub fn of_voters(voters: impl IntoIterator<Item = (MemberId, Addresses)>) -> Self {
-        let member = |(id, addresses)| {
+        let as_voter = |(id, addresses)| {
             let role = MemberRole::Voter;
             (id, Member { role, addresses })
         };
         Self {
             epoch: 1,
-            members: voters.into_iter().map(member).collect(),
+            members: voters.into_iter().map(as_voter).collect(),
             ..Self::default()
         }
     }
@@ -195,23 +194,29 @@ impl Membership {
     /// Whether the members matching `agrees` form a majority of both configurations.
     pub fn is_quorum(&self, agrees: impl Fn(MemberId) -> bool) -> bool {
         // Votes for minus votes against.
-        let mut incoming = 0;
-        let mut outgoing = 0;
+        let mut incoming_margin = 0;
+        let mut outgoing_margin = 0;
         for (id, member) in &self.members {
             if matches!(member.role, MemberRole::Learner { .. }) {
                 continue;
             }
             let vote = if agrees(*id) { 1 } else { -1 };
             if member.role.is_incoming() {
-                incoming += vote;
+                incoming_margin += vote;
             }
             if member.role.is_outgoing() {
-                outgoing += vote;
+                outgoing_margin += vote;
             }
         }
-        guard!("quorum-without-outgoing", incoming > 0 && outgoing <= 0);
-        guard!("quorum-without-incoming", outgoing > 0 && incoming <= 0);
-        incoming > 0 && outgoing > 0
+        guard!(
+            "quorum-without-outgoing",
+            incoming_margin > 0 && outgoing_margin <= 0
+        );
+        guard!(
+            "quorum-without-incoming",
+            outgoing_margin > 0 && incoming_margin <= 0
+        );
+        incoming_margin > 0 && outgoing_margin > 0
     }
 
     /// Whether `id` may lead, which requires being a voter in the new configuration.
@@ -251,15 +256,13 @@ impl Membership {
         let removed = self
             .removed
             .get(&node)
-            .map(|was| (node, *was))
-            .into_iter()
-            .collect();
-        let awaited = self.awaited.get(&node).copied().into_iter().collect();
+            .map(|incarnation| (node, *incarnation));
+        let awaited = self.awaited.get(&node).copied();
         Self {
             epoch: self.epoch,
             members: self.members.clone(),
-            removed,
-            awaited,
+            removed: removed.into_iter().collect(),
+            awaited: awaited.into_iter().collect(),
             ..Self::default()
         }
     }
@@ -314,11 +317,9 @@ impl Membership {
         if let Some((id, _)) = self.of_node(node) {
             return Err(ChangeError::AlreadyMember(id));
         }
-        if let Some((id, _)) = self
-            .members
-            .iter()
-            .find(|(_, member)| member.addresses.overlap(&addresses))
-        {
+        let shares_address =
+            |(_, member): &(&MemberId, &Member)| member.addresses.overlap(&addresses);
+        if let Some((id, _)) = self.members.iter().find(shares_address) {
             return Err(ChangeError::AddressTaken(*id));
         }
         if self.members.len() >= MEMBERS_MAX {
@@ -404,17 +405,19 @@ impl Membership {
         self.ensure_not_joint()?;
         let mut next = self.next();
         for (id, addresses) in moves {
-            next.members
+            let member = next
+                .members
                 .get_mut(id)
-                .ok_or(ChangeError::Unknown(id.node()))?
-                .addresses = *addresses;
+                .ok_or(ChangeError::Unknown(id.node()))?;
+            member.addresses = *addresses;
         }
 
+        // Check only after all moves, so that members can swap addresses.
         for (id, addresses) in moves {
-            let taken = |(other, member): &(&MemberId, &Member)| {
+            let conflicts = |(other, member): &(&MemberId, &Member)| {
                 *other != id && member.addresses.overlap(addresses)
             };
-            if let Some((other, _)) = next.members.iter().find(taken) {
+            if let Some((other, _)) = next.members.iter().find(conflicts) {
                 return Err(ChangeError::AddressTaken(*other));
             }
         }
@@ -433,10 +436,10 @@ impl Membership {
             if self.names.get(&id) == name || !self.members.contains_key(&id) {
                 continue;
             }
-            let names = &mut next.get_or_insert_with(|| self.next()).names;
+            let next = next.get_or_insert_with(|| self.next());
             match name {
-                Some(name) => names.insert(id, name.clone()),
-                None => names.remove(&id),
+                Some(name) => next.names.insert(id, name.clone()),
+                None => next.names.remove(&id),
             };
         }
         next
@@ -465,50 +468,58 @@ impl Membership {
     /// Makes `id` the only member, after an operator has declared all others lost. Returns `None`
     /// if it isn't a member.
     ///
-    /// This node may have missed changes, so the epoch jumps far ahead. Members it only knows from
-    /// having `heard` them are retired too, so that their ids are never reused.
-    pub fn alone(&self, id: MemberId, heard: impl IntoIterator<Item = MemberId>) -> Option<Self> {
-        let mut alone = Self {
+    /// This node may have missed changes, so the epoch jumps far ahead, and the senders in
+    /// `heard_from` are retired too, so that their ids are never reused.
+    pub fn alone(
+        &self,
+        id: MemberId,
+        heard_from: impl IntoIterator<Item = MemberId>,
+    ) -> Option<Self> {
+        let mut next = Self {
             epoch: self.epoch + RECOVERY_EPOCHS,
             ..self.clone()
         };
 
         for other in self.members.keys().filter(|other| **other != id) {
-            alone.retire(*other);
+            next.retire(*other);
         }
-        for other in heard.into_iter().filter(|other| other.node() != id.node()) {
-            if !alone.was_removed(other) {
+        for other in heard_from
+            .into_iter()
+            .filter(|other| other.node() != id.node())
+        {
+            if !next.was_removed(other) {
                 guard!("recovery-forgets-heard-member");
-                alone.retire(other);
+                next.retire(other);
             }
         }
 
-        alone.awaited.clear();
-        alone.members.get_mut(&id)?.role = MemberRole::Voter;
-        Some(alone)
+        next.awaited.clear();
+        next.members.get_mut(&id)?.role = MemberRole::Voter;
+        Some(next)
     }
 
     /// Returns the initial membership of a group restored from this one's state. Its voters,
     /// `nodes`, get incarnations that the old group never used.
     #[must_use]
     pub fn for_new_group(&self, nodes: impl IntoIterator<Item = (NodeId, Addresses)>) -> Self {
-        let after = |node: NodeId| {
-            let here = self.of_node(node).map(|(id, _)| id.incarnation());
-            here.max(self.removed.get(&node).copied())
-                .map_or(0, |last| last.0)
+        let last_incarnation = |node: NodeId| {
+            let current = self.of_node(node).map(|(id, _)| id.incarnation());
+            let removed = self.removed.get(&node).copied();
+            current.max(removed).map_or(0, |last| last.0)
         };
         let voters = nodes.into_iter().map(|(node, addresses)| {
-            let incarnation = Incarnation(after(node).saturating_add(RESTORE_INCARNATIONS));
+            let incarnation =
+                Incarnation(last_incarnation(node).saturating_add(RESTORE_INCARNATIONS));
             (MemberId::new(node, incarnation), addresses)
         });
 
-        let founded = Self::of_voters(voters);
+        let new_group = Self::of_voters(voters);
         let mut removed = self.last_incarnations();
-        removed.retain(|node, _| founded.of_node(*node).is_none());
+        removed.retain(|node, _| new_group.of_node(*node).is_none());
         Self {
             epoch: self.epoch + RECOVERY_EPOCHS,
             removed,
-            ..founded
+            ..new_group
         }
     }
 

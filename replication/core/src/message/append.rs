@@ -34,10 +34,13 @@ pub struct AppendEntries(pub Vec<AppendEntry>);
 pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
-    /// Always present for membership, settings and tick entries, and in `raft` mode. Otherwise
-    /// followers get bodies from clients, so it is only included for one that missed it.
+    /// Always present for membership, settings and tick entries, and in `raft` mode. Otherwise only
+    /// sent to a follower that missed the client's copy.
     pub body: Option<Bytes>,
 }
+
+/// An entry and the flag that says whether a body follows.
+const ITEM_HEAD_LEN: usize = ENTRY_LEN + 1;
 
 impl Append {
     /// Index of the last entry, or `prev` if there are none.
@@ -45,20 +48,22 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
-    /// Whether this is a catch-up Append, whose arrival the follower must report. Unlike the shared
-    /// Append, those are fully committed, or start with a body that clients would normally deliver.
+    /// Whether this is a catch-up Append, whose arrival the follower must report. `is_spread` says
+    /// whether followers normally get bodies from clients.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
         let Some(first) = self.entries.0.first() else {
             return false;
         };
-        self.commit >= self.last()
-            || (first.body.is_some() && first.entry.is_request() && is_spread)
+
+        let is_fully_committed = self.commit >= self.last();
+        let resends_body = first.body.is_some() && first.entry.is_request() && is_spread;
+        is_fully_committed || resends_body
     }
 
     /// Encoded length in bytes, excluding the envelope.
     pub fn encoded_len(&self) -> usize {
         let item_len =
-            |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
+            |item: &AppendEntry| ITEM_HEAD_LEN + item.body.as_ref().map_or(0, Bytes::len);
         super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
     }
 
@@ -99,8 +104,9 @@ impl Append {
             entries_term,
             count,
         } = AppendHead::parse(from)?;
+
         let count = count as usize;
-        if count > from.remaining() / (ENTRY_LEN + 1) {
+        if count > from.remaining() / ITEM_HEAD_LEN {
             return Err(MessageError::Truncated);
         }
 
@@ -114,6 +120,7 @@ impl Append {
             } else {
                 None
             };
+
             let is_body_valid = match &body {
                 Some(body) => entry.is_valid_body(body),
                 None => !entry.has_inline_body(),

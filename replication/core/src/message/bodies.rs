@@ -11,7 +11,7 @@ use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::mixing::mix_bytes;
 
-/// Maximum items per Fetch or ForwardIds, so that 28-byte items fit in a datagram.
+/// Maximum items per Fetch or ForwardIds, so that either fits in a datagram.
 pub const ITEMS_MAX: usize = 48;
 
 /// Bodies are fetched in pieces of this many bytes. A message is sent as one burst and lost if any
@@ -83,10 +83,11 @@ impl Piece {
     }
 }
 
+const FETCH_ITEM_LEN: usize = 28;
 const PIECE_HEAD_LEN: usize = 1 + HEAD_LEN + CHECKSUM_LEN + 4;
 
-/// Heads need a checksum because the identity doesn't cover the first unacknowledged seq.
-/// Corrupting it would make replicas reject operations that the client is still waiting for.
+/// Heads need a checksum because the identity doesn't cover `first_unacked`, whose corruption would
+/// make replicas reject pending operations.
 const CHECKSUM_LEN: usize = 8;
 
 /// Requests that a follower has held too long without an entry, which the leader may have missed.
@@ -107,7 +108,7 @@ impl Fetch {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let count = count(from, 28)?;
+        let count = count(from, FETCH_ITEM_LEN)?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             items.push(FetchItem {
@@ -145,9 +146,9 @@ impl Bodies {
         let mut found = Vec::with_capacity(found_count);
         for _ in 0..found_count {
             let has_session = from.bool()?;
-            let bytes = from.array()?;
-            let head = parse_head(&bytes, has_session);
-            if from.u64()? != mix_bytes(&bytes) {
+            let encoded_head = from.array()?;
+            let head = parse_head(&encoded_head, has_session);
+            if from.u64()? != mix_bytes(&encoded_head) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }
 
@@ -183,7 +184,7 @@ fn emit_identities(identities: &[Digest], to: &mut Writer) {
 }
 
 fn parse_identities(from: &mut Reader<'_>) -> Result<Vec<Digest>, MessageError> {
-    (0..count(from, 16)?)
+    (0..count(from, size_of::<u128>())?)
         .map(|_| from.u128().map(Digest))
         .collect()
 }

@@ -1,5 +1,3 @@
-//! Values of the envelope's kind byte.
-
 pub(super) use hovercraft_multicast::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
 
 pub(super) const HEARTBEAT: u8 = 3;
@@ -31,6 +29,7 @@ pub(super) const READ_ROUND: u8 = 36;
 pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;
 
+/// Whether a node may send this kind of message before it has a term.
 pub(super) fn allows_term_zero(kind: u8) -> bool {
     matches!(
         kind,

@@ -1,5 +1,3 @@
-//! See docs/internals/protocol/networks.md#members-that-move.
-
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Address;
 
@@ -36,16 +34,12 @@ impl Located {
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let proof = from.u64()?;
-        let [peers, requests, group] =
+        let [peers, requests, group_requests] =
             [from.array()?, from.array()?, from.array()?].map(Address::from_bytes);
         let addresses = Addresses {
             peers,
             requests,
-            group_requests: if group == Address::NONE {
-                None
-            } else {
-                Some(group)
-            },
+            group_requests: (group_requests != Address::NONE).then_some(group_requests),
         };
 
         let name = match from.u8()? {

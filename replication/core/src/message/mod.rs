@@ -304,7 +304,7 @@ impl Message {
             Self::Bodies(bodies) => bodies.emit(&mut to),
             Self::ForwardIds(forward_ids) => forward_ids.emit(&mut to),
             Self::Refused(refused) => refused.emit(&mut to),
-            Self::Locate(proof) => to.u64(*proof),
+            Self::Locate(nonce) => to.u64(*nonce),
             Self::Located(located) => located.emit(&mut to),
             Self::Probe(padding) => {
                 to.u16(*padding);
@@ -312,7 +312,7 @@ impl Message {
             }
             Self::Deaf(count) => to.u8(*count),
             Self::Probed(padding) => to.u16(*padding),
-            Self::Behind(Behind { min: index }) => to.u64(*index),
+            Self::Behind(behind) => to.u64(behind.min),
             Self::Hold(hold) => hold.emit(&mut to),
             Self::StateHash(hash) => emit_state_hash(hash, &mut to),
             Self::SnapshotFetch(fetch) => fetch.emit(&mut to),
@@ -339,7 +339,7 @@ impl Message {
         })
     }
 
-    /// Copies `bytes` only if the message contains bodies.
+    /// Like [`Self::parse`], but copies `bytes` if the message contains bodies.
     #[inline]
     pub(crate) fn parse_borrowed(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
         Self::parse_from(&Source {
@@ -451,13 +451,17 @@ impl Message {
 }
 
 impl Heartbeat {
+    const PLAIN: u8 = 0;
+    const COPY: u8 = 1;
+    const OPTIONAL: u8 = 2;
+
     fn emit(&self, to: &mut Writer) {
         let flag = if self.is_copy {
-            1
+            Self::COPY
         } else if self.is_optional {
-            2
+            Self::OPTIONAL
         } else {
-            0
+            Self::PLAIN
         };
         to.u8(flag);
         to.u64(self.last);
@@ -467,13 +471,13 @@ impl Heartbeat {
 
     fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let flag = from.u8()?;
-        if flag > 2 {
+        if flag > Self::OPTIONAL {
             return Err(MessageError::BadValue("flag"));
         }
 
         Ok(Self {
-            is_copy: flag == 1,
-            is_optional: flag == 2,
+            is_copy: flag == Self::COPY,
+            is_optional: flag == Self::OPTIONAL,
             last: from.number()?,
             commit: from.number()?,
             time: Instant::from_nanos(from.number()?),
@@ -579,12 +583,23 @@ impl Refused {
     }
 }
 
+const HAS_STATE_FLAG: u8 = 0x01;
+const TABLES_FLAG: u8 = 0x02;
+
 fn emit_state_hash(hash: &StateHash, to: &mut Writer) {
+    let mut flags = 0;
+    if hash.state.is_some() {
+        flags |= HAS_STATE_FLAG;
+    }
+    if hash.is_of_tables {
+        flags |= TABLES_FLAG;
+    }
+
     to.u64(hash.index);
     to.u64(hash.replies);
     to.u32(hash.program.version);
     to.u64(hash.program.build);
-    to.u8(u8::from(hash.state.is_some()) | u8::from(hash.is_of_tables) << 1);
+    to.u8(flags);
     to.u64(hash.state.unwrap_or(0));
 }
 
@@ -601,8 +616,8 @@ fn parse_state_hash(from: &mut Reader<'_>) -> Result<StateHash, MessageError> {
     Ok(StateHash {
         index,
         replies,
-        state: if flags & 1 != 0 { Some(state) } else { None },
-        is_of_tables: flags & 2 != 0,
+        state: (flags & HAS_STATE_FLAG != 0).then_some(state),
+        is_of_tables: flags & TABLES_FLAG != 0,
         program,
     })
 }
@@ -624,6 +639,7 @@ impl Source<'_> {
     }
 }
 
+/// Whether `packet` starts a heartbeat or vote message, whose delay could affect an election.
 pub(crate) fn is_urgent(packet: &[u8]) -> bool {
     // The envelope starts with the version and kind.
     let has_urgent_kind = |body: &[u8]| {

@@ -40,7 +40,6 @@ pub struct PendingAppends {
     held: BTreeMap<LogIndex, Held>,
     entries: usize,
     bytes: usize,
-    /// Oldest first.
     unreported: VecDeque<Gap>,
 }
 
@@ -85,8 +84,13 @@ impl PendingAppends {
             None => now,
         };
 
+        // The Append reveals a gap if it doesn't connect to the buffered one before it.
         let is_new = self.remove(prev).is_none();
-        if is_new && self.before(prev).is_none_or(|before| before.last() < prev) {
+        if is_new
+            && self
+                .before(prev)
+                .is_none_or(|earlier| earlier.last() < prev)
+        {
             if self.unreported.len() >= self.limits.count_max {
                 self.unreported.pop_front();
             }
@@ -97,8 +101,7 @@ impl PendingAppends {
         self.bytes += append.encoded_len();
         self.held.insert(prev, Held { arrived, append });
 
-        // Evict from the end, or a lagging follower would fill the buffer with shared Appends that
-        // are far ahead of the ones it needs.
+        // Evict the highest first, because a lagging follower needs the lowest ones next.
         let mut kept_all = true;
         while self.is_overfull()
             && let Some((&last, _)) = self.held.last_key_value()
@@ -109,15 +112,15 @@ impl PendingAppends {
         kept_all
     }
 
-    /// Drops Appends that arrived before `oldest` and omit a needed single-piece body.
-    pub fn drop_without_bodies(&mut self, oldest: Instant) {
-        let is_left_out = |item: &AppendEntry| {
+    /// Drops Appends that arrived before `cutoff` and omit a needed single-piece body.
+    pub fn drop_without_bodies(&mut self, cutoff: Instant) {
+        let omits_body = |item: &AppendEntry| {
             item.body.is_none()
                 && item.entry.needs_body()
                 && item.entry.request.body_len as usize <= PIECE_LEN
         };
         let is_stale =
-            |held: &Held| held.arrived < oldest && held.append.entries.0.iter().any(is_left_out);
+            |held: &Held| held.arrived < cutoff && held.append.entries.0.iter().any(omits_body);
 
         let stale: Vec<LogIndex> = self
             .held
@@ -157,34 +160,40 @@ impl PendingAppends {
         &mut self,
         now: Instant,
         term: Term,
-        end: (LogIndex, Term),
+        log_end: (LogIndex, Term),
     ) -> Vec<Reject> {
-        let due = self
+        let overdue_count = self
             .unreported
             .partition_point(|gap| now.since(gap.since) >= self.limits.timeout);
-        let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|gap| gap.prev).collect();
-        let is_held = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
-        starts
+        let gap_ends: Vec<LogIndex> = self
+            .unreported
+            .drain(..overdue_count)
+            .map(|gap| gap.prev)
+            .collect();
+        let is_buffered = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
+        gap_ends
             .into_iter()
-            .filter(is_held)
-            .filter_map(|prev| self.gap_before(prev, end))
+            .filter(is_buffered)
+            .filter_map(|prev| self.gap_before(prev, log_end))
             .collect()
     }
 
-    /// Returns a rejection for each overdue gap in `term`, in log order. `end` is the index and
-    /// term of the log's last entry.
+    /// Returns a rejection for each overdue gap in `term`, in log order, given the log's last
+    /// entry.
     pub fn gaps(
         &self,
         now: Instant,
         term: Term,
-        mut end: (LogIndex, Term),
+        log_end: (LogIndex, Term),
     ) -> impl Iterator<Item = Reject> {
+        // The highest entry in the log or in the Appends visited so far.
+        let mut highest = log_end;
         self.held
             .values()
             .take_while(move |_| self.term == term)
             .filter_map(move |Held { arrived, append }| {
-                let (hint, hint_term) = end;
-                end = end.max((append.last(), append.entries_term));
+                let (hint, hint_term) = highest;
+                highest = highest.max((append.last(), append.entries_term));
                 if append.prev <= hint || now.since(*arrived) < self.limits.timeout {
                     return None;
                 }
@@ -196,10 +205,12 @@ impl PendingAppends {
             })
     }
 
-    fn gap_before(&self, prev: LogIndex, end: (LogIndex, Term)) -> Option<Reject> {
-        let (hint, hint_term) = self
-            .before(prev)
-            .map_or(end, |append| end.max((append.last(), append.entries_term)));
+    /// Returns a rejection for the Append after `prev`, if entries before it are still missing.
+    fn gap_before(&self, prev: LogIndex, log_end: (LogIndex, Term)) -> Option<Reject> {
+        let (hint, hint_term) = match self.before(prev) {
+            Some(earlier) => log_end.max((earlier.last(), earlier.entries_term)),
+            None => log_end,
+        };
         if hint >= prev {
             return None;
         }

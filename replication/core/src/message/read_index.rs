@@ -52,8 +52,11 @@ pub struct ReadIndex {
 }
 
 impl ReadRound {
+    const HEAD_LEN: usize = 17;
+    const REPLY_LEN: usize = 30;
+
     pub(super) fn encoded_len(&self) -> usize {
-        17 + 30 * self.replies.len()
+        Self::HEAD_LEN + Self::REPLY_LEN * self.replies.len()
     }
 
     pub(super) fn emit(&self, to: &mut Writer) {

@@ -59,6 +59,7 @@ pub struct Hold {
 
 impl Hold {
     pub(super) fn emit(&self, to: &mut Writer) {
+        // Offset by one, so that 0 can stand for `None`.
         to.u64(self.after.map_or(0, |index| index + 1));
     }
 

@@ -31,6 +31,7 @@ impl<'a> BlockWriter<'a> {
         if !self.block.is_empty() {
             self.write_block()?;
         }
+        // An empty block marks the end.
         self.write_block()
     }
 }
@@ -63,14 +64,14 @@ pub(crate) struct BlockReader<'a> {
 
 impl Read for BlockReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.read_some(buf);
-        if let Err(error) = &read
+        let result = self.read_some(buf);
+        if let Err(error) = &result
             && error.kind() != io::ErrorKind::Interrupted
         {
             self.error
                 .get_or_insert_with(|| io::Error::new(error.kind(), error.to_string()));
         }
-        read
+        result
     }
 }
 
@@ -94,15 +95,16 @@ impl<'a> BlockReader<'a> {
             self.remaining = u32::from_be_bytes(len) as usize;
             self.ended = self.remaining == 0;
         }
+
         let len = buf.len().min(self.remaining);
         if len == 0 {
             return Ok(0);
         }
-        let read = self.inner.read(&mut buf[..len])?;
-        if read == 0 {
+        let bytes_read = self.inner.read(&mut buf[..len])?;
+        if bytes_read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.remaining -= read;
-        Ok(read)
+        self.remaining -= bytes_read;
+        Ok(bytes_read)
     }
 }

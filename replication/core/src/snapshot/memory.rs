@@ -1,5 +1,3 @@
-//! An in-memory snapshot store, for non-durable and simulated nodes.
-
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +13,6 @@ use crate::storage::error::StorageError;
 /// [`SnapshotStore::abandon`].
 #[derive(Clone, Debug, Default)]
 pub struct MemorySnapshotStore {
-    /// Keyed by index and id.
     snapshots: BTreeMap<(LogIndex, u64), Arc<Snapshot>>,
     receiving: Option<Incoming>,
 }
@@ -43,14 +40,14 @@ impl MemorySnapshotStore {
     ///
     /// # Panics
     /// If there is no such byte.
-    pub fn damage(&mut self, id: u64, number: u64, at: usize) {
+    pub fn damage(&mut self, id: u64, number: u64, offset: usize) {
         let snapshot = self.find(id).expect("no such snapshot");
         let info = snapshot.info;
         let mut chunks = snapshot.chunks.clone();
 
         let chunk = &mut chunks[number as usize];
         let mut bytes = chunk.bytes.to_vec();
-        bytes[at] ^= 1;
+        bytes[offset] ^= 1;
         chunk.bytes = bytes.into();
 
         self.insert(info, chunks);
@@ -120,7 +117,7 @@ impl SnapshotStore for MemorySnapshotStore {
             return Ok(None);
         };
         let info = snapshot.info;
-        let read = move |number| {
+        let read_chunk = move |number| {
             snapshot
                 .chunks
                 .get(number as usize)
@@ -128,7 +125,7 @@ impl SnapshotStore for MemorySnapshotStore {
                 .ok_or(io::ErrorKind::UnexpectedEof.into())
         };
 
-        let mut state = ChunkReader::new(info, read);
+        let mut state = ChunkReader::new(info, read_chunk);
         let meta = state
             .meta()
             .map_err(|error| StorageError::Damaged(format!("snapshot {id:016x}: {error}")))?;

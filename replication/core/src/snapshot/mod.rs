@@ -1,5 +1,4 @@
-//! Snapshot format, storage and transfer. See
-//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins.
+//! Snapshot format, storage and transfer. See docs/internals/protocol/snapshots.md.
 //!
 //! # Format
 //! A snapshot is a byte stream: a big-endian `u32` length, that much metadata (defined by the node

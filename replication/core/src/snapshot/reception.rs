@@ -33,10 +33,10 @@ impl Reception {
     /// [`Self::insert`].
     pub fn validate(&self, chunk: &Chunk) -> Received {
         let number = chunk.number;
-        let fits = number < self.info.chunks()
+        let is_in_range = number < self.info.chunks()
             && chunk.bytes.len() == self.info.chunk_len(number)
             && self.info.len <= LEN_MAX;
-        if !fits {
+        if !is_in_range {
             return Received::Refused(Refusal::Mismatch);
         }
 
@@ -71,11 +71,12 @@ impl Reception {
             return None;
         }
 
+        // Skip over received chunks a word at a time, until the run ends within a word.
         let mut number = from;
         while let Some(word) = self.bitmap.get((number / 64) as usize) {
-            let ones = (word >> (number % 64)).trailing_ones();
-            number += u64::from(ones);
-            if ones == 0 || !number.is_multiple_of(64) {
+            let received_run = (word >> (number % 64)).trailing_ones();
+            number += u64::from(received_run);
+            if received_run == 0 || !number.is_multiple_of(64) {
                 break;
             }
         }

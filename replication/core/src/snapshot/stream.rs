@@ -90,7 +90,7 @@ struct ChunkWriter<'a> {
 }
 
 impl ChunkWriter<'_> {
-    /// Returns the length of the stream.
+    /// Writes the metadata and state, and returns the length of the stream.
     fn write_snapshot(&mut self, meta: &[u8], state: Box<dyn SnapshotView>) -> io::Result<u64> {
         self.write_all(&(meta.len() as u32).to_be_bytes())?;
         self.write_all(meta)?;
@@ -176,6 +176,7 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> ChunkReader<F> {
         Ok(meta.into())
     }
 
+    /// Loads and verifies the next chunk. After the last one, also verifies the snapshot's id.
     fn next_chunk(&mut self) -> io::Result<()> {
         let Chunk {
             number,

@@ -1,5 +1,3 @@
-//! Congestion control for snapshot downloads by nodes and operators.
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,8 +15,8 @@ const REORDERING: Duration = Duration::from_millis(1);
 /// less.
 const BATCH_MIN: usize = 16;
 
-/// Windows below this many chunks tolerate rare losses. At 1% datagram loss, one of the first 17
-/// chunks is typically lost, which would end slow start far too early.
+/// Windows below this many chunks tolerate rare losses, which would otherwise end slow start far
+/// too early: at 1% datagram loss, after about 17 chunks.
 const TOLERANT_BELOW: usize = 64;
 
 /// Arrivals needed per lost chunk for the loss to count as rare.
@@ -40,8 +38,7 @@ pub struct ChunkWindow {
     highest_answered_seq: u64,
     /// The latest unambiguous sample.
     round_trip: Duration,
-    /// Token bucket for tolerating random loss: arrivals earn tokens, which a loss spends instead
-    /// of shrinking a small window.
+    /// Earned by arrivals, and spent on a loss instead of shrinking a small window.
     loss_tokens: usize,
 }
 
@@ -71,10 +68,11 @@ impl ChunkWindow {
     /// Number of chunks to request now. Stays 0 until a batch fits, since each request costs a
     /// datagram.
     pub fn available(&self) -> usize {
-        let room = self.flow.available() / CHUNK_LEN;
-        let size = self.flow.size() / CHUNK_LEN;
-        if room >= (size / 4).min(BATCH_MIN) {
-            room
+        let free_chunks = self.flow.available() / CHUNK_LEN;
+        let window_chunks = self.flow.size() / CHUNK_LEN;
+        let batch_min = (window_chunks / 4).min(BATCH_MIN);
+        if free_chunks >= batch_min {
+            free_chunks
         } else {
             0
         }
@@ -131,12 +129,9 @@ impl ChunkWindow {
             self.order.len() == self.requests.len(),
             "each chunk in flight has one sequence number"
         );
+        let bytes_in_flight = self.requests.len() * CHUNK_LEN;
         verify!(
-            self.flow.available()
-                == self
-                    .flow
-                    .size()
-                    .saturating_sub(self.requests.len() * CHUNK_LEN),
+            self.flow.available() == self.flow.size().saturating_sub(bytes_in_flight),
             "only the chunks in flight occupy the window"
         );
     }
@@ -148,8 +143,8 @@ impl ChunkWindow {
         self.order.remove(&request.seq);
         self.loss_tokens = (self.loss_tokens + 1).min(TOLERANT_BELOW);
 
-        // A retransmitted chunk may be answering the earlier request. We still use it unless it's
-        // implausibly fast, because a timeout retransmits the whole window.
+        // After a retransmission, the chunk may answer the earlier request. Use its delay anyway
+        // unless it's implausibly short, because a timeout retransmits the whole window.
         let elapsed = now.since(request.sent);
         let is_plausible =
             !request.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
@@ -172,8 +167,7 @@ impl ChunkWindow {
         sample
     }
 
-    /// Drops a chunk from the window without a sample, because it arrived from an earlier source
-    /// and says nothing about the current path.
+    /// Drops a chunk from the window without a sample, because it came from an earlier source.
     pub fn forget(&mut self, number: u64) {
         if let Some(request) = self.requests.remove(&number) {
             self.order.remove(&request.seq);
@@ -198,12 +192,11 @@ impl ChunkWindow {
 
     /// Resets the window for a new source, and returns the chunks that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
-        std::mem::replace(self, Self::new(chunks_max))
-            .requests
-            .into_keys()
-            .collect()
+        let previous = std::mem::replace(self, Self::new(chunks_max));
+        previous.requests.into_keys().collect()
     }
 
+    /// Removes requests, oldest first, while `is_lost` holds, and returns their chunk numbers.
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&ChunkRequest) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
         while let Some(oldest) = self.order.first_entry()
@@ -213,12 +206,12 @@ impl ChunkWindow {
             let number = oldest.remove();
             self.requests.remove(&number);
 
-            let is_small = self.flow.size() < TOLERANT_BELOW * CHUNK_LEN;
-            if is_small && self.loss_tokens >= ARRIVALS_PER_RARE_LOSS {
+            let is_window_small = self.flow.size() < TOLERANT_BELOW * CHUNK_LEN;
+            if is_window_small && self.loss_tokens >= ARRIVALS_PER_RARE_LOSS {
                 self.loss_tokens -= ARRIVALS_PER_RARE_LOSS;
             } else if self.path.base().is_some() {
-                // Before the first sample, the timeout may be shorter than the round trip. Treating
-                // that as a loss would end slow start.
+                // Shrink only after the first sample: until then, the timeout may just be too
+                // short.
                 self.flow.lost(now, request.sent, CHUNK_LEN);
             }
 

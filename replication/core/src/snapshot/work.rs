@@ -36,8 +36,7 @@ pub enum Reader {
 
 /// Work for a snapshot store.
 ///
-/// Taking and installing snapshots must be ordered with execution, so they are
-/// [`crate::applier::Work`] instead.
+/// Taking and installing snapshots are [`crate::applier::Work`], to order them with execution.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreWork {
     /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotHere`] or
@@ -77,8 +76,7 @@ pub enum SnapshotStoreWork {
     CancelExport,
     /// Check the next part of the tables. Results in [`SnapshotStoreEvent::TablesScrubbed`].
     ScrubTables,
-    /// Call [`Wal::read`](crate::storage::Wal::read). Results in
-    /// [`SnapshotStoreEvent::WalRead`].
+    /// Call [`Wal::read`](crate::storage::Wal::read). Results in [`SnapshotStoreEvent::WalRead`].
     ReadWal {
         /// Index of the first record.
         first: LogIndex,
@@ -102,10 +100,8 @@ pub enum SnapshotStoreEvent {
         /// snapshot.
         growth: u64,
     },
-    /// The save failed and left nothing behind.
-    ///
-    /// The error is [`StorageError::Full`] or [`StorageError::State`], or `None` if the service had
-    /// panicked or a snapshot has since replaced the state.
+    /// The save failed and left nothing behind. The error is `None` if the service had panicked or
+    /// a snapshot has since replaced the state.
     NotSaved(Option<StorageError>),
     /// An export step finished, with this many bytes done in total.
     Exporting(u64),
@@ -189,10 +185,7 @@ pub struct SnapshotWanted {
     pub meta: Bytes,
 }
 
-/// Saves `state`, which must be the state at [`SnapshotWanted::index`], as a snapshot.
-///
-/// # Errors
-/// As for [`carry_out`](crate::table::carry_out).
+/// Saves `state`, the state at [`SnapshotWanted::index`], as a snapshot. Any error is fatal.
 pub fn save_snapshot(
     snapshot_store: &mut dyn SnapshotStore,
     wanted: &SnapshotWanted,

@@ -24,15 +24,13 @@ impl DiskSpace {
     /// The smallest file system on which a node creates its data directory.
     pub const SIZE_MIN: u64 = 256 * MIB;
 
-    /// The *floor*: the free space below which a node exits.
-    ///
-    /// Only checkpoints and merges may dip into it, because they end up freeing space.
+    /// The free space below which a node exits. Only checkpoints and merges may dip into it,
+    /// because they end up freeing space.
     pub fn floor(self) -> u64 {
         FLOOR_MAX.min(self.size / 16)
     }
 
-    /// The *reserve*: the free space, including the [floor](Self::floor), below which a node stops
-    /// retaining data for peers and backups.
+    /// The free space below which a node stops retaining data for peers and backups.
     pub fn reserve(self) -> u64 {
         2 * self.floor()
     }

@@ -1,5 +1,3 @@
-//! Storage and snapshot store errors.
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};

@@ -34,7 +34,7 @@ impl StateHash {
         }
 
         match (self.state, other.comparable_state(self)) {
-            (Some(ours), Some(theirs)) => ours != theirs,
+            (Some(our_state), Some(their_state)) => our_state != their_state,
             _ => false,
         }
     }
@@ -70,6 +70,7 @@ impl ConfirmedHashes {
     pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {
+            // Thin out the history by dropping every other hash.
             self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
         }
         self.0.push((hash, outcome));

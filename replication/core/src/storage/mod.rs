@@ -163,16 +163,12 @@ impl Stored {
 
 /// Persists a node's durable state. See the [module documentation](self) for the contract.
 pub trait Storage {
-    /// Writes a batch, which may stay buffered in this process until the next sync.
-    ///
-    /// # Errors
-    /// Any error is fatal, and leaves the state after the last sync unspecified.
+    /// Writes a batch, which may stay buffered in this process until the next sync. Any error is
+    /// fatal, and leaves the state after the last sync unspecified.
     fn write(&mut self, batch: &Persist) -> Result<(), StorageError>;
 
-    /// Makes all writes survive a machine crash.
-    ///
-    /// # Errors
-    /// A failed sync must not be retried, because the OS may have dropped the unwritten data.
+    /// Makes all writes survive a machine crash. Never retry a failed sync, because the OS may have
+    /// dropped the unwritten data.
     fn sync(&mut self) -> Result<(), StorageError>;
 
     /// Records on disk that the last sync succeeded, so later corruption isn't mistaken for a torn
@@ -188,10 +184,7 @@ pub trait Storage {
         Ok(())
     }
 
-    /// Returns the stored state. The node relies on it immediately, so anything that a crashed
-    /// process left unsynced must be synced first.
-    ///
-    /// # Errors
+    /// Returns the stored state, after syncing anything that a crashed process left unsynced.
     /// Damage is reported, never repaired by guessing.
     fn load(&mut self) -> Result<Stored, StorageError>;
 }

@@ -41,9 +41,10 @@ impl StoredRecord {
     /// long.
     pub(crate) fn write_piece(&self, mut offset: usize, len_max: usize, piece: &mut Vec<u8>) {
         for part in [&self.head()[..], &self.body] {
-            let rest = part.get(offset..).unwrap_or_default();
+            let unsent = part.get(offset..).unwrap_or_default();
+            let len = unsent.len().min(len_max - piece.len());
+            piece.extend_from_slice(&unsent[..len]);
             offset = offset.saturating_sub(part.len());
-            piece.extend_from_slice(&rest[..rest.len().min(len_max - piece.len())]);
         }
     }
 
@@ -53,8 +54,8 @@ impl StoredRecord {
         let term = head.get_u64();
         let mut entry = [0; ENTRY_LEN];
         head.copy_to_slice(&mut entry);
-        let len = head.get_u32() as usize;
-        if from.remaining() - Self::HEAD_LEN < len {
+        let body_len = head.get_u32() as usize;
+        if from.remaining() - Self::HEAD_LEN < body_len {
             return None;
         }
 
@@ -62,7 +63,7 @@ impl StoredRecord {
         Some(Self {
             term,
             entry,
-            body: from.copy_to_bytes(len),
+            body: from.copy_to_bytes(body_len),
         })
     }
 }

@@ -57,8 +57,8 @@ impl SnapshotInfo {
 
     /// Length of a chunk in bytes, or 0 if it's out of range.
     pub fn chunk_len(&self, number: u64) -> usize {
-        let before = number.saturating_mul(CHUNK_LEN as u64);
-        self.len.saturating_sub(before).min(CHUNK_LEN as u64) as usize
+        let offset = number.saturating_mul(CHUNK_LEN as u64);
+        self.len.saturating_sub(offset).min(CHUNK_LEN as u64) as usize
     }
 }
 

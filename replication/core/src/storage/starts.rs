@@ -6,8 +6,7 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of starts kept, chosen so that a membership query carrying them all fits in the
-/// smallest configurable datagram.
+/// Maximum number of starts kept, so that a membership query fits in the smallest datagram.
 pub const STARTS_MAX: usize = 24;
 
 /// One process start of a durable node.
@@ -55,11 +54,12 @@ impl Starts {
     /// contains process 7's batches 11 to 13, but not its batch 14 or anyone else's batch 12.
     /// Batches from before the oldest recorded start are assumed to match.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
-        let loaded = self.0.back().map_or(0, |newest| newest.loaded);
-        if number > loaded {
+        let last_loaded = self.0.back().map_or(0, |newest| newest.loaded);
+        if number > last_loaded {
             return false;
         }
 
+        // The batch was written by the last process that started before it.
         let Some(writer) = self.0.iter().rev().find(|start| start.loaded < number) else {
             return true;
         };

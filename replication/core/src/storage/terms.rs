@@ -1,5 +1,3 @@
-//! Terms of consecutive log entries.
-
 use crate::id::{LogIndex, Term};
 
 /// The run-length encoded terms of the entries after the base (the last compacted entry).
@@ -57,8 +55,8 @@ impl Terms {
             return None;
         }
 
-        let started = self.runs.partition_point(|(first, _)| *first <= index);
-        match self.runs[..started].last() {
+        let runs_started = self.runs.partition_point(|(first, _)| *first <= index);
+        match self.runs[..runs_started].last() {
             Some((_, term)) => Some(*term),
             None => Some(base_term),
         }
@@ -69,10 +67,14 @@ impl Terms {
     pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
         for (index, term) in (first..).zip(terms) {
             if index <= self.last {
-                let kept = self.runs.partition_point(|(start, _)| *start < index);
-                self.runs.truncate(kept);
+                let runs_kept = self.runs.partition_point(|(start, _)| *start < index);
+                self.runs.truncate(runs_kept);
             }
-            if self.runs.last().is_none_or(|(_, last)| *last != term) {
+            if self
+                .runs
+                .last()
+                .is_none_or(|(_, run_term)| *run_term != term)
+            {
                 self.runs.push((index, term));
             }
             self.last = index;
@@ -87,8 +89,8 @@ impl Terms {
     /// Removes the entries from `first` on, but never the base.
     pub fn truncate(&mut self, first: LogIndex) {
         self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
-        let kept = self.runs.partition_point(|(start, _)| *start <= self.last);
-        self.runs.truncate(kept);
+        let runs_kept = self.runs.partition_point(|(start, _)| *start <= self.last);
+        self.runs.truncate(runs_kept);
         verify!(
             self.last < first.max(self.base.0 + 1) && self.is_ordered(),
             "no entry from {first} on is left"
@@ -108,6 +110,7 @@ impl Terms {
             return;
         }
 
+        // Only clone when verification is enabled.
         let before = if r2p2::verify::is_on() {
             Some(self.clone())
         } else {
@@ -130,19 +133,20 @@ impl Terms {
     }
 
     fn verify_compaction(&self, before: &Self, index: LogIndex, term: Term) {
-        let last = if before.term_at(index) == Some(term) {
+        let expected_last = if before.term_at(index) == Some(term) {
             before.last
         } else {
             index
         };
         verify!(
-            self.base == (index, term) && self.last == last,
+            self.base == (index, term) && self.last == expected_last,
             "the log is kept only if it contains the compacted entry"
         );
 
         let is_same = |at| self.term_at(at) == before.term_at(at);
         verify!(
-            self.is_ordered() && (last == index || (is_same(index + 1) && is_same(last))),
+            self.is_ordered()
+                && (expected_last == index || (is_same(index + 1) && is_same(expected_last))),
             "a compaction changes no term"
         );
     }

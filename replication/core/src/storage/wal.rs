@@ -21,11 +21,8 @@ pub const SCRUB_STEP_BYTES: usize = 256 << 10;
 
 /// Reads stored entries and bodies. See the [module documentation](self) for the contract.
 pub trait Wal: Send {
-    /// Reads records starting at `first`, stopping at the latest once they reach `bytes_max` bytes.
-    /// The result is empty only if there is no record at `first`.
-    ///
-    /// # Errors
-    /// [`StorageError::Damaged`] or [`StorageError::Io`] if the first record is unreadable. Later
+    /// Reads records from `first` until they reach `bytes_max` bytes, or possibly fewer. The result
+    /// is empty only if there is no record at `first`. Fails if that record is unreadable; later
     /// damage only shortens the result.
     fn read(
         &mut self,
@@ -36,11 +33,7 @@ pub trait Wal: Send {
     /// Checks the next [`SCRUB_STEP_BYTES`] for damage, and returns whether that completed a pass.
     ///
     /// A pass covers everything persisted at its start that a restart would read, including
-    /// compacted records and batches without records. The next call starts a new pass.
-    ///
-    /// # Errors
-    /// [`StorageError::Damaged`] or [`StorageError::Io`] if anything is unreadable, which ends the
-    /// pass.
+    /// compacted records and batches without records. An error ends the pass.
     fn scrub(&mut self) -> Result<bool, StorageError>;
 
     /// Approximate disk space used by the records after `index`, in bytes.
