@@ -10,8 +10,6 @@ use std::io;
 ///
 /// Capabilities are per thread, so this only affects the calling thread and whatever it spawns
 /// later. Call it in `main`, before starting an async runtime.
-///
-/// # Errors
 /// Fails if a sandbox forbids `capget`, `capset` or `prctl`.
 pub fn drop_capabilities() -> io::Result<()> {
     // Not `prefer_linux!`: privileges must be dropped even when fallbacks are forced.

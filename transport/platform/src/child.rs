@@ -30,14 +30,13 @@ impl Drop for Tether {
 ///
 /// Linux kills it when the calling *thread* exits, so that thread must outlive the child. Don't
 /// spawn `command` again.
-///
-/// # Errors
-/// Fails if `command` can't be spawned.
 pub fn spawn(command: &mut Command) -> io::Result<(Child, Tether)> {
     prefer_linux!(process::spawn_tethered(command).map(|child| (child, Tether { guardian: None })));
     spawn_with_guardian(command)
 }
 
+/// Spawns `command` along with a shell that kills it when we exit. The shell detects our exit as
+/// EOF on a pipe.
 fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let mut shell = Command::new("/bin/sh");
     // A separate process group lets the guardian survive the Ctrl-C that kills us.
@@ -61,6 +60,7 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     // `write`. `tether` keeps the pipe open until the child has started.
     unsafe {
         command.pre_exec(move || {
+            // Format the pid by hand, padded with spaces, because `format!` would allocate.
             let mut line = *b"          \n";
             let mut rest = libc::getpid().unsigned_abs();
             for digit in line[..10].iter_mut().rev() {
@@ -106,10 +106,7 @@ pub fn current_exe_command() -> Command {
 }
 
 /// Makes this process a subreaper, so that [`descendants`](crate::process::descendants) also finds
-/// orphans.
-///
-/// # Errors
-/// Fails outside Linux.
+/// orphans. Fails outside Linux.
 pub fn adopt_orphans() -> io::Result<()> {
     prefer_linux!(process::adopt_orphans());
     Err(crate::needs_linux(

@@ -23,9 +23,6 @@ pub struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
     /// Creates a directory named `prefix` followed by a random number.
-    ///
-    /// # Errors
-    /// Fails if `TMPDIR` is missing or not writable.
     pub fn create(prefix: &str) -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("{prefix}{:016x}", entropy::random_u64()));
         DirBuilder::new().mode(0o700).create(&path)?;
@@ -45,9 +42,6 @@ impl Drop for TemporaryDirectory {
 }
 
 /// Returns the available and total bytes on the file system containing `path`.
-///
-/// # Errors
-/// Fails if `statvfs` does.
 pub fn disk_space(path: &Path) -> io::Result<(u64, u64)> {
     let stats = file_system(path)?;
     #[allow(clippy::useless_conversion, reason = "the types depend on the target")]
@@ -70,9 +64,6 @@ fn file_system(path: &Path) -> io::Result<libc::statvfs> {
 }
 
 /// Creates an unnamed, writable file in `directory`, which disappears when closed.
-///
-/// # Errors
-/// Fails if files can't be created in `directory`.
 pub fn create_unnamed(directory: &Path) -> io::Result<File> {
     let create_and_unlink = || -> io::Result<File> {
         let path = directory.join(format!(".unnamed-{}", std::process::id()));
@@ -91,13 +82,15 @@ pub fn create_unnamed(directory: &Path) -> io::Result<File> {
 pub fn drop_cache(file: &File, offsets: Range<u64>) {
     prefer_linux!(file::drop_cache(file, offsets));
 
+    // POSIX has no direct equivalent, so map the range and invalidate the mapping.
+    //
     // SAFETY: the call accesses no memory.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64;
-    let from = offsets.start - offsets.start % page;
-    let Ok(len @ 1..) = offsets.end.saturating_sub(from).try_into() else {
+    let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64;
+    let aligned_start = offsets.start - offsets.start % page_size;
+    let Ok(len @ 1..) = offsets.end.saturating_sub(aligned_start).try_into() else {
         return;
     };
-    let Ok(from) = from.try_into() else {
+    let Ok(map_offset) = aligned_start.try_into() else {
         return;
     };
 
@@ -109,7 +102,7 @@ pub fn drop_cache(file: &File, offsets: Range<u64>) {
             libc::PROT_READ,
             libc::MAP_SHARED,
             file.as_raw_fd(),
-            from,
+            map_offset,
         );
         if map != libc::MAP_FAILED {
             libc::msync(map, len, libc::MS_INVALIDATE);

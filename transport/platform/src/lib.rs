@@ -38,15 +38,12 @@ pub const FALLBACKS: &str = "HOVERCRAFT_FALLBACKS";
 
 /// Returns whether Linux features are in use. The result never changes.
 pub fn has_linux() -> bool {
-    static IS_WANTED: LazyLock<bool> =
+    static IS_ENABLED: LazyLock<bool> =
         LazyLock::new(|| std::env::var_os(FALLBACKS).is_none_or(|value| value != "1"));
-    cfg!(target_os = "linux") && *IS_WANTED
+    cfg!(target_os = "linux") && *IS_ENABLED
 }
 
-/// Checks that Linux features are in use, on behalf of the operation `subject`.
-///
-/// # Errors
-/// [`Unsupported`](io::ErrorKind::Unsupported) on other systems, or if fallbacks are forced.
+/// Fails with [`needs_linux`] for the operation `subject`, unless Linux features are in use.
 pub fn require_linux(subject: &str) -> io::Result<()> {
     if has_linux() {
         Ok(())
@@ -57,17 +54,16 @@ pub fn require_linux(subject: &str) -> io::Result<()> {
 
 /// Returns an `Unsupported` error saying that `subject` needs Linux.
 pub fn needs_linux(subject: &str) -> io::Error {
-    let here = match std::env::consts::OS {
+    let reason = match std::env::consts::OS {
         "linux" => format!("{FALLBACKS}=1 turns its features off"),
         system => format!("this is {system}"),
     };
     io::Error::new(
         io::ErrorKind::Unsupported,
-        format!("{subject} needs Linux, and {here}"),
+        format!("{subject} needs Linux, and {reason}"),
     )
 }
 
-/// Converts a system call's 0 or -1 return value into a `Result`.
 fn check(result: libc::c_int) -> io::Result<()> {
     if result == 0 {
         Ok(())
@@ -76,7 +72,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// `clock` must exist on this platform.
+/// Reads `clock`, which must exist on this platform.
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
     std::time::Duration::from_nanos(read_nanos(clock) as u64)
 }

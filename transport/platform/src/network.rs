@@ -40,9 +40,6 @@ pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAdd
 
 /// Stops `socket` from receiving multicast for groups that only other sockets have joined, as it
 /// would by default on Linux.
-///
-/// # Errors
-/// Fails if the option can't be set.
 pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
     // Also needed when fallbacks are forced, to match other systems.
     #[cfg(target_os = "linux")]
@@ -60,10 +57,8 @@ pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<
 
 /// Makes the kernel close a TCP connection if the peer accepts no data for `limit`.
 ///
-/// POSIX has no equivalent, so this uses the Linux option even when fallbacks are forced.
-///
-/// # Errors
-/// Fails if the option can't be set, or outside Linux and macOS.
+/// POSIX has no equivalent, so this uses the Linux option even when fallbacks are forced. Fails
+/// outside Linux and macOS.
 pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(&socket).set_tcp_user_timeout(Some(limit));
@@ -78,9 +73,6 @@ pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result
 
 /// Limits the unsent bytes queued on a TCP connection. Outside Linux this is a no-op, and only the
 /// send buffer size applies.
-///
-/// # Errors
-/// Fails if the option can't be set.
 pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     return socket2::SockRef::from(&socket).set_tcp_notsent_lowat(limit);
@@ -123,7 +115,7 @@ impl SourceControl {
         let mut bytes = [0; 40];
         // SAFETY: the macros only compute lengths, and the header only contains integers and fits
         // in `bytes`.
-        let (value_at, len) = unsafe {
+        let (value_offset, len) = unsafe {
             let mut header: libc::cmsghdr = std::mem::zeroed();
             header.cmsg_len = libc::CMSG_LEN(value_len as _) as _;
             header.cmsg_level = level;
@@ -138,7 +130,7 @@ impl SourceControl {
             )
         };
 
-        let value = &mut bytes[value_at..len];
+        let value = &mut bytes[value_offset..len];
         match source {
             IpAddr::V4(ip) => value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4]
                 .copy_from_slice(&ip.octets()),
@@ -179,20 +171,19 @@ impl InterfaceWatch {
     /// Returns whether anything may have changed since the last call; always `true` if the OS
     /// doesn't report changes.
     ///
-    /// Calls `removed` with the index of each removed interface, even if it has since reappeared.
-    pub fn has_changed(&mut self, removed: &mut dyn FnMut(u32)) -> bool {
+    /// Calls `on_removed` with the index of each on_removed interface, even if it has since
+    /// reappeared.
+    pub fn has_changed(&mut self, on_removed: &mut dyn FnMut(u32)) -> bool {
         if let Some(socket) = &self.0 {
-            prefer_linux!(network::read_changes(socket, removed));
-            _ = (socket, removed);
+            prefer_linux!(network::read_changes(socket, on_removed));
+            _ = (socket, on_removed);
         }
         true
     }
 }
 
-/// Creates a socket that sends whole IPv4 packets and receives nothing.
-///
-/// # Errors
-/// Fails without `CAP_NET_RAW`, or outside Linux.
+/// Creates a socket that sends whole IPv4 packets and receives nothing. Needs Linux and
+/// `CAP_NET_RAW`.
 pub fn raw_socket() -> io::Result<UdpSocket> {
     prefer_linux!(network::raw_socket());
     Err(needs_linux("a raw socket"))
@@ -213,10 +204,8 @@ pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     false
 }
 
-/// Moves the calling thread into the given network namespace, or a new one if `None`.
-///
-/// # Errors
-/// Fails without `CAP_SYS_ADMIN`, or outside Linux.
+/// Moves the calling thread into the given network namespace, or a new one if `None`. Needs Linux
+/// and `CAP_SYS_ADMIN`.
 pub fn enter_namespace(namespace: Option<&File>) -> io::Result<()> {
     prefer_linux!(network::enter_namespace(namespace));
     _ = namespace;

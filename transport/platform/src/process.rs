@@ -14,8 +14,9 @@ pub fn exists(pid: u32) -> bool {
         return false;
     };
     // SAFETY: the call only takes integers, and signal 0 is never delivered.
-    let sent = crate::check(unsafe { libc::kill(pid, 0) });
-    sent.err()
+    let result = crate::check(unsafe { libc::kill(pid, 0) });
+    result
+        .err()
         .is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH))
 }
 
@@ -51,10 +52,7 @@ pub fn own_cpu_time() -> Duration {
     crate::read_clock(libc::CLOCK_PROCESS_CPUTIME_ID)
 }
 
-/// Returns the total CPU time of a process's live threads.
-///
-/// # Errors
-/// Fails if the process doesn't exist, or outside Linux.
+/// Returns the total CPU time of a process's live threads. Needs Linux.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     prefer_linux!(process::cpu_time(pid));
     Err(crate::needs_linux(&format!(
@@ -79,9 +77,6 @@ pub fn own_memory() -> u64 {
 }
 
 /// Returns a process's resident memory in bytes.
-///
-/// # Errors
-/// Fails if the process doesn't exist.
 pub fn memory(pid: u32) -> io::Result<u64> {
     prefer_linux!(process::status_bytes(pid, "VmRSS:"));
 
@@ -95,10 +90,7 @@ pub fn memory(pid: u32) -> io::Result<u64> {
         .map_err(|_| io::Error::other(format!("`ps` reported no memory usage for process {pid}")))
 }
 
-/// Returns how many bytes a process has written to disk.
-///
-/// # Errors
-/// Fails if the process doesn't exist, or outside Linux.
+/// Returns how many bytes a process has written to disk. Needs Linux.
 pub fn written_bytes(pid: u32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = text
@@ -109,9 +101,6 @@ pub fn written_bytes(pid: u32) -> io::Result<u64> {
 
 /// Returns a process's resident anonymous memory in bytes. Outside Linux, returns all resident
 /// memory.
-///
-/// # Errors
-/// Fails if the process doesn't exist.
 pub fn anonymous_memory(pid: u32) -> io::Result<u64> {
     prefer_linux!(process::status_bytes(pid, "RssAnon:"));
     memory(pid)
@@ -140,8 +129,10 @@ pub fn limit(resource: Resource) -> Option<u64> {
 /// Raises the open file limit as far as permitted, and returns the result. The low default only
 /// exists for the sake of select(2).
 pub fn raise_open_files() -> usize {
+    const TYPICAL_LIMIT: usize = 1024;
+
     let Some(limits) = limits(Resource::OpenFiles) else {
-        return 1024;
+        return TYPICAL_LIMIT;
     };
 
     let highest = if limits.rlim_max == libc::RLIM_INFINITY {

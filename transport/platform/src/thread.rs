@@ -28,9 +28,6 @@ pub fn set_priority(priority: Priority) {
 
 /// Switches to the lowest real-time priority (`SCHED_RR`), which preempts all normal threads.
 /// Spawned threads don't inherit it.
-///
-/// # Errors
-/// Fails without permission, or outside Linux.
 pub fn become_realtime() -> io::Result<()> {
     prefer_linux!(thread::become_realtime());
     Err(needs_linux("real-time priority"))
@@ -51,18 +48,13 @@ pub fn may_be_realtime() -> bool {
         .is_ok_and(|result| result.is_ok())
 }
 
-/// Returns the cores the calling thread may run on.
-///
-/// # Errors
-/// Fails outside Linux.
+/// Returns the cores the calling thread may run on. Needs Linux.
 pub fn cores() -> io::Result<Vec<usize>> {
     prefer_linux!(thread::cores());
     Err(needs_linux("CPU pinning"))
 }
 
 /// Pins the calling thread, and whatever it spawns later, to `cores`. An empty list is a no-op.
-///
-/// # Errors
 /// Fails if none of the cores is available, if one is out of range, or outside Linux.
 pub fn pin(cores: &[usize]) -> io::Result<()> {
     if cores.is_empty() {
@@ -72,12 +64,9 @@ pub fn pin(cores: &[usize]) -> io::Result<()> {
     Err(needs_linux("CPU pinning"))
 }
 
-/// Runs `work` while [pinned](pin) to the `chosen` cores.
-///
-/// # Errors
-/// See [`pin`].
+/// Runs `work` while [pinned](pin) to the `chosen` cores, then restores the previous affinity.
 pub fn on_cores<T>(chosen: &[usize], work: impl FnOnce() -> T) -> io::Result<T> {
-    let before = if chosen.is_empty() {
+    let previous_cores = if chosen.is_empty() {
         Vec::new()
     } else {
         cores()?
@@ -85,7 +74,7 @@ pub fn on_cores<T>(chosen: &[usize], work: impl FnOnce() -> T) -> io::Result<T> 
 
     pin(chosen)?;
     let result = work();
-    pin(&before)?;
+    pin(&previous_cores)?;
     Ok(result)
 }
 

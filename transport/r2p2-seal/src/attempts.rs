@@ -2,8 +2,8 @@
 //!
 //! A replayed seal has a valid gate tag, so it could trigger key derivations and challenges over
 //! and over. A global limit would let an attacker starve members of challenges, so we track the
-//! work per salt in a fixed-size table. The real sender always has higher packet numbers than a
-//! replay.
+//! work per salt in a fixed-size table. Replays can't lock out the real sender, because its packet
+//! numbers are always higher.
 use std::hash::Hash;
 
 use ahash::RandomState;
@@ -14,7 +14,6 @@ use crate::salt::{SECOND, WallTime};
 /// Maximum challenges per second and client host for forwarded packets.
 const FORWARDED_PER_S: u32 = 256;
 
-/// Recent packets that triggered expensive work.
 #[derive(Debug)]
 pub(crate) struct Attempts {
     hash: RandomState,
@@ -24,11 +23,11 @@ pub(crate) struct Attempts {
 
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
+    /// Hash of the sender, receiver and arrival context that the slot currently tracks.
     stream: u64,
     highest: u32,
     /// Bit i stands for packet number `highest - i`.
     seen: u64,
-    /// Bytes received since the last challenge.
     received: usize,
     key: Option<(SaltId, Traffic)>,
     /// Challenges for forwarded packets during `forwarded_second`.
@@ -55,16 +54,19 @@ impl Attempts {
         &mut self.slot(salt).1.key
     }
 
-    /// Records a packet under its sender and `circumstances`, which describe how it arrived.
-    /// Returns `None` if it's a duplicate or too old.
+    /// Records that a packet has arrived, and returns the slot that tracks its sender. Returns
+    /// `None` if the packet is a duplicate or too old.
+    ///
+    /// Packets with a different `context`, which describes how they arrived, are tracked
+    /// separately.
     pub(crate) fn record(
         &mut self,
         Sealed { seal, len, .. }: &Sealed,
-        circumstances: impl Hash,
+        context: impl Hash,
     ) -> Option<&mut Slot> {
         // Key by receiver too, because group packets use another socket and may overtake many
         // others.
-        let (stream, slot) = self.slot((seal.salt_id(), seal.receiver(), circumstances));
+        let (stream, slot) = self.slot((seal.salt_id(), seal.receiver(), context));
         let number = seal.number();
 
         if slot.stream != stream {
@@ -76,6 +78,7 @@ impl Attempts {
             slot.highest = number;
         }
 
+        // A packet that is too old for the bitmap overflows the shift.
         let bit = 1_u64.checked_shl(slot.highest - number)?;
         if slot.seen & bit != 0 {
             return None;
@@ -85,8 +88,8 @@ impl Attempts {
         Some(slot)
     }
 
-    /// Rate-limits challenges to `host` for forwarded packets, which a compromised gateway could
-    /// forge.
+    /// Counts a challenge to `host` for a forwarded packet, and returns whether it's within the
+    /// rate limit. The limit is needed because a compromised gateway could forge such packets.
     pub(crate) fn may_challenge(&mut self, now: WallTime, host: impl Hash) -> bool {
         let (_, slot) = self.slot(host);
         let second = now / SECOND;
@@ -101,8 +104,8 @@ impl Attempts {
 }
 
 impl Slot {
-    /// Allows a challenge, and resets the count, if at least `price` bytes have arrived since the
-    /// last.
+    /// Returns whether at least `price` bytes have arrived since the last challenge, and if so
+    /// resets the count.
     pub(crate) const fn affords(&mut self, price: usize) -> bool {
         let is_due = self.received >= price;
         if is_due {

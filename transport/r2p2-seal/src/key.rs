@@ -94,10 +94,10 @@ impl fmt::Debug for Tagger {
 
 /// Compares two tags in constant time.
 #[must_use]
-pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
+pub fn is_equal(left: &[u8], right: &[u8]) -> bool {
     // `hmac::verify` is ring's constant-time comparison. The key is irrelevant.
     let key = hmac::Key::new(hmac::HMAC_SHA256, &[]);
-    hmac::verify(&key, one, hmac::sign(&key, other).as_ref()).is_ok()
+    hmac::verify(&key, left, hmac::sign(&key, right).as_ref()).is_ok()
 }
 
 /// The kind of packets that a key protects.
@@ -151,7 +151,7 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether the receiver may challenge the sender to rule out a replay.
+    /// Whether a message of type `kind` may be challenged, to rule out a replay.
     ///
     /// Replies, refusals and FEEDBACK are exempt because their sending thread may never receive,
     /// and so couldn't answer. Their receivers detect replays by sequence number.
@@ -217,6 +217,8 @@ impl KeyName {
         bytes
     }
 
+    /// Decodes a name. Returns `None` if its purpose is unknown, or it has permissions but no
+    /// number.
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
         let [n0, n1, n2, n3, rights, purpose, epoch, _, expiry @ ..] = *bytes;
         let client = match u32::from_be_bytes([n0, n1, n2, n3]) {

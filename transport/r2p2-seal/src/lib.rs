@@ -9,7 +9,7 @@
 //! - Only packets sealed with an accepted key are delivered.
 //! - Requests, announcements and member messages are delivered at most once, and never if they
 //!   predate the protector, so replays have no effect even across restarts.
-//! - Unless its seal was written by a key holder, a packet costs only the tag checks and no
+//! - A packet whose seal wasn't written by a key holder costs only the tag checks, and no
 //!   allocation.
 //! - A node replies with at most one short message until the client has validated its address.
 //!

@@ -40,7 +40,6 @@ pub(crate) type SaltId = (u128, u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
 
-/// Per-packet sealing parameters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) flags: u8,
@@ -57,7 +56,7 @@ pub(crate) struct Options {
 }
 
 impl Seal {
-    /// The gate tag is filled in later, once the packet's length is known.
+    /// Creates a seal without its gate tag, which is filled in once the packet's length is known.
     pub(crate) fn new(
         name: KeyName,
         salt: Salt,
@@ -76,16 +75,18 @@ impl Seal {
     }
 
     #[inline]
-    fn field<const N: usize>(&self, at: usize) -> [u8; N] {
-        *self.0[at..]
+    fn field<const N: usize>(&self, offset: usize) -> [u8; N] {
+        *self.0[offset..]
             .first_chunk()
             .expect("the fields lie within the seal")
     }
 
+    /// Returns the key name and the salt, which are the first 24 bytes, without the flags byte.
     #[inline]
     pub(crate) fn salt_id(&self) -> SaltId {
+        let flags_mask: u128 = 0xff << (8 * FLAGS);
         (
-            u128::from_le_bytes(self.field(0)) & !(0xff << (8 * FLAGS)),
+            u128::from_le_bytes(self.field(0)) & !flags_mask,
             u64::from_le_bytes(self.field(16)),
         )
     }
@@ -114,8 +115,8 @@ impl Seal {
         Nonce::assume_unique_for_key(self.field(NUMBER))
     }
 
-    /// Covers `len`, so that an attacker can't provoke a challenge by copying the seal onto a
-    /// shorter packet.
+    /// Computes the gate tag of a packet of `len` bytes. The tag covers the length, so that an
+    /// attacker can't provoke a challenge by copying the seal onto a shorter packet.
     fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
         let mut value = self.0;
         value[GATE..].copy_from_slice(&(len as u32).to_be_bytes());
@@ -128,19 +129,20 @@ impl Seal {
     /// covered by the key or nonce are omitted.
     fn associated<'a>(
         &self,
-        fixed: &[u8],
+        fixed_header: &[u8],
         extensions: &[u8],
         buf: &'a mut [u8; HEADER_LEN_MAX],
     ) -> Aad<&'a [u8]> {
-        const START: usize = HEADER_LEN + SEALED_KEY_LEN - TOKEN;
+        const EXTENSIONS_START: usize = HEADER_LEN + SEALED_KEY_LEN - TOKEN;
 
-        let end = START + extensions.len();
+        let end = EXTENSIONS_START + extensions.len();
 
+        // The flags and a zero take the place of the header's magic and length bytes.
         buf[0] = self.0[FLAGS];
         buf[1] = 0;
-        buf[2..HEADER_LEN].copy_from_slice(&fixed[2..HEADER_LEN]);
-        buf[HEADER_LEN..START].copy_from_slice(&self.0[TOKEN..]);
-        buf[START..end].copy_from_slice(extensions);
+        buf[2..HEADER_LEN].copy_from_slice(&fixed_header[2..HEADER_LEN]);
+        buf[HEADER_LEN..EXTENSIONS_START].copy_from_slice(&self.0[TOKEN..]);
+        buf[EXTENSIONS_START..end].copy_from_slice(extensions);
         Aad::from(&buf[..end])
     }
 }
@@ -149,7 +151,8 @@ pub(crate) fn fingerprint(address: Address) -> u64 {
     GateKey([0; 16]).tag(&address.to_bytes())
 }
 
-/// Never 0, which stands for any receiver.
+/// Hashes an address for a seal's receiver field. The result is never 0, which stands for any
+/// receiver.
 pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)
 }
@@ -178,17 +181,20 @@ pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
 
 /// Returns the offset of the *key* extension and the length of its value.
 pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
-    let header = packet.get(..usize::from(*packet.get(1)?))?;
-    let mut at = HEADER_LEN;
+    let header_len = usize::from(*packet.get(1)?);
+    let header = packet.get(..header_len)?;
+
+    let mut offset = HEADER_LEN;
     loop {
-        match header.get(at)? {
-            0 => at += 1,
+        match header.get(offset)? {
+            // A zero byte is padding, and has no length.
+            0 => offset += 1,
             kind => {
-                let len = usize::from(*header.get(at + 1)?);
+                let len = usize::from(*header.get(offset + 1)?);
                 if *kind == KEY {
-                    return Some((at, len));
+                    return Some((offset, len));
                 }
-                at += PREFIX_LEN + len;
+                offset += PREFIX_LEN + len;
             }
         }
     }
@@ -204,22 +210,22 @@ pub(crate) fn seal(
     out: &mut BytesMut,
 ) -> Option<()> {
     let (header, body) = packet.split_at_checked(usize::from(*packet.get(1)?))?;
-    let kept = key_at.unwrap_or(header.len());
-    let last = HEADER_LEN_MAX - PREFIX_LEN - SEALED_KEY_LEN;
-    if !(HEADER_LEN..=last).contains(&kept) {
+    let kept_len = key_at.unwrap_or(header.len());
+    let max_seal_offset = HEADER_LEN_MAX - PREFIX_LEN - SEALED_KEY_LEN;
+    if !(HEADER_LEN..=max_seal_offset).contains(&kept_len) {
         return None;
     }
 
-    let seal_at = if pad { last } else { kept };
-    let header_len = seal_at + PREFIX_LEN + SEALED_KEY_LEN;
+    let seal_offset = if pad { max_seal_offset } else { kept_len };
+    let header_len = seal_offset + PREFIX_LEN + SEALED_KEY_LEN;
     let len = header_len + body.len() + SEAL_TAG_LEN;
     let gate_tag = seal.gate_tag(gate, len);
     seal.0[GATE..].copy_from_slice(&gate_tag);
 
     out.clear();
-    out.extend_from_slice(&header[..kept]);
+    out.extend_from_slice(&header[..kept_len]);
     if pad {
-        out.resize(seal_at, 0);
+        out.resize(seal_offset, 0);
     }
     out.extend_from_slice(&[KEY, SEALED_KEY_LEN as u8]);
     out.extend_from_slice(&seal.0);
@@ -228,7 +234,7 @@ pub(crate) fn seal(
 
     let (new_header, new_body) = out.split_at_mut(header_len);
     let scratch = &mut [0; HEADER_LEN_MAX];
-    let associated = seal.associated(header, &new_header[HEADER_LEN..seal_at], scratch);
+    let associated = seal.associated(header, &new_header[HEADER_LEN..seal_offset], scratch);
     let tag = traffic
         .0
         .seal_in_place_separate_tag(seal.nonce(), associated, new_body)
@@ -252,7 +258,6 @@ pub(crate) struct Sealed {
 /// The header or seal is invalid, or the packet was forwarded without `FORWARDABLE`.
 pub(crate) struct Malformed;
 
-/// Parses a packet's seal, if it has one.
 #[inline]
 pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
     let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else {
@@ -263,7 +268,7 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
         return Err(Malformed);
     }
 
-    let Some((key_at, len)) = find_key(packet) else {
+    let Some((key_at, value_len)) = find_key(packet) else {
         return Ok(None);
     };
     let seal = Seal(
@@ -274,11 +279,15 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
     let name = KeyName::parse(&seal.field(0)).ok_or(Malformed)?;
 
     let forwarded = forwarded(&packet[..key_at]);
-    let is_diverted = forwarded.is_some() && !seal.has(FORWARDABLE);
-    if len != SEALED_KEY_LEN || packet.len() < header_len + SEAL_TAG_LEN || is_diverted {
+    let is_wrongly_forwarded = forwarded.is_some() && !seal.has(FORWARDABLE);
+    if value_len != SEALED_KEY_LEN
+        || packet.len() < header_len + SEAL_TAG_LEN
+        || is_wrongly_forwarded
+    {
         return Err(Malformed);
     }
 
+    // The sender sealed the packet before the *forwarded* extension was added.
     let len = packet.len() - forwarded.map_or(0, |_| FORWARDED_LEN);
     Ok(Some(Sealed {
         seal,
@@ -302,7 +311,8 @@ impl Sealed {
     pub(crate) fn open(&self, traffic: &Traffic, packet: &mut [u8]) -> Option<Range<usize>> {
         let key_at = self.header_len - PREFIX_LEN - SEALED_KEY_LEN;
         let (header, rest) = packet.split_at_mut_checked(self.header_len)?;
-        let extensions = &header[HEADER_LEN + self.forwarded.map_or(0, |_| FORWARDED_LEN)..key_at];
+        let extensions_start = HEADER_LEN + self.forwarded.map_or(0, |_| FORWARDED_LEN);
+        let extensions = &header[extensions_start..key_at];
 
         let scratch = &mut [0; HEADER_LEN_MAX];
         let associated = self.seal.associated(header, extensions, scratch);
@@ -314,10 +324,11 @@ impl Sealed {
 
         // Shrink the seal to a plain *key* extension, or remove it if there is no client.
         header[key_at + 1] = KEY_LEN as u8;
-        let new_len = key_at + self.name.client.map_or(0, |_| PREFIX_LEN + KEY_LEN);
-        header[1] = new_len as u8;
-        let start = self.header_len - new_len;
-        header.copy_within(..new_len, start);
+        let new_header_len = key_at + self.name.client.map_or(0, |_| PREFIX_LEN + KEY_LEN);
+        header[1] = new_header_len as u8;
+
+        let start = self.header_len - new_header_len;
+        header.copy_within(..new_header_len, start);
         Some(start..self.header_len + body_len)
     }
 }

@@ -4,11 +4,9 @@ pub type WallTime = u64;
 pub(crate) const SECOND: WallTime = 1_000_000;
 /// Clock skew that has no effect.
 pub(crate) const CLOCK_TOLERANCE: WallTime = SECOND;
-/// Age at which a sender replaces its salt.
 pub(crate) const RENEW_AFTER: WallTime = 30 * SECOND;
 /// Maximum age of a salt that's accepted without a challenge.
 const YOUNG_FOR: WallTime = 35 * SECOND;
-/// How long a receiver remembers a salt.
 pub(crate) const FORGET_AFTER: WallTime = 40 * SECOND;
 const _: () = assert!(
     RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER

@@ -11,7 +11,6 @@ use crate::salt::{RENEW_AFTER, Salt, WallTime};
 
 /// Packets are sliced from chunks of this many bytes, to amortize allocation.
 const CHUNK: usize = 64 << 10;
-/// Capacity of the client key cache.
 const CLIENTS_MAX: usize = 65_536;
 /// Packets per salt: the AES-GCM limit from RFC 9001 §6.6.
 pub(crate) const PACKETS_MAX: u32 = 1 << 23;
@@ -27,7 +26,6 @@ pub struct Batch {
     pub random: u64,
 }
 
-/// The current salt and its packet numbering.
 #[derive(Debug)]
 struct Sequence {
     salt: Salt,
@@ -70,6 +68,7 @@ impl Sequence {
         true
     }
 
+    /// Seals `packet` under the current salt and the next packet number.
     fn seal(
         &mut self,
         batch: Batch,
@@ -78,21 +77,21 @@ impl Sequence {
         packet: &[u8],
         options: Options,
     ) -> Option<Bytes> {
-        let value = Seal::new(key.name, self.salt, (self.next, batch.random), options);
+        let packet_seal = Seal::new(key.name, self.salt, (self.next, batch.random), options);
         self.next += 1;
 
+        // Reuse the chunk if all packets sliced from it have been dropped.
         let needed = packet.len() + SEAL_LEN + HEADER_LEN_MAX;
         if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
             self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
         }
 
         let keys = (key.gate, traffic);
-        seal(packet, value, keys, options, &mut self.buffer)?;
+        seal(packet, packet_seal, keys, options, &mut self.buffer)?;
         Some(self.buffer.split().freeze())
     }
 }
 
-/// Seals packets under one key.
 #[derive(Debug)]
 pub(crate) struct Sealer {
     key: Key,
@@ -109,19 +108,17 @@ impl Sealer {
         }
     }
 
-    /// The salt and number of the last sealed packet.
     pub(crate) const fn last(&self) -> (Salt, u32) {
         (self.sequence.salt, self.sequence.next.saturating_sub(1))
     }
 
-    /// Forces a new salt for the next packet.
     pub(crate) const fn retire_salt(&mut self) {
         self.sequence.next = PACKETS_MAX;
     }
 
     /// Stops timestamping salts if our clock is ahead of a receiver's.
-    pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
-        if self.sequence.salt.is_from_the_future(theirs) {
+    pub(crate) fn compare_clock(&mut self, receiver_time: WallTime) {
+        if self.sequence.salt.is_from_the_future(receiver_time) {
             self.sequence.trusts_clock = false;
             self.retire_salt();
         }
@@ -152,17 +149,18 @@ impl ClientSealer {
         sources: Vec<(u8, Source)>,
         random: u64,
         packets_max: u32,
-        hash: RandomState,
+        hasher: RandomState,
     ) -> Self {
         Self {
             purpose,
             sources,
             sequence: Sequence::new(random, packets_max),
-            clients: HashMap::with_hasher(hash),
+            clients: HashMap::with_hasher(hasher),
         }
     }
 
-    /// Returns `None` if we have no secret for `client`'s epoch.
+    /// Seals a packet for `client`, deriving its key on first use. Returns `None` if we have no
+    /// secret for the client's epoch.
     pub(crate) fn seal(
         &mut self,
         batch: Batch,
@@ -175,15 +173,15 @@ impl ClientSealer {
         }
 
         let (key, traffic) = match self.clients.entry(client) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
                 let (epoch, source) = self
                     .sources
                     .iter()
                     .find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
                 let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
                 let traffic = Traffic::new(&key.root, self.sequence.salt);
-                new.insert((key, traffic))
+                entry.insert((key, traffic))
             }
         };
         self.sequence.seal(batch, key, traffic, packet, options)

@@ -80,12 +80,9 @@ impl ClusterSecrets {
         &self.archive
     }
 
-    /// Performs one step of key rotation. `random` must return a fresh secret each time.
-    ///
-    /// # Errors
-    ///
-    /// Returns the expected step if it isn't `step`. Repeating or skipping one would silently keep
-    /// the old secrets.
+    /// Performs one step of key rotation. `random` must return a fresh secret each time. Fails with
+    /// the expected step if that isn't `step`, because repeating or skipping a step would silently
+    /// keep the old secrets.
     pub fn rotate(
         &mut self,
         step: Rotation,
@@ -93,10 +90,10 @@ impl ClusterSecrets {
     ) -> Result<(), Rotation> {
         // Epochs cycle through 1..=15, because a key number has four bits for them and 0 is
         // invalid.
-        let after = |epoch: u8| epoch % 15 + 1;
+        let next_epoch = |epoch: u8| epoch % 15 + 1;
         let expected = match self.members[..] {
             [_] => Rotation::Add,
-            [(used, _), (other, _)] if other == after(used) => Rotation::Use,
+            [(active, _), (other, _)] if other == next_epoch(active) => Rotation::Use,
             _ => Rotation::Drop,
         };
         if step != expected {
@@ -105,7 +102,7 @@ impl ClusterSecrets {
 
         for list in [&mut self.members, &mut self.clients] {
             match step {
-                Rotation::Add => list.push((after(list[0].0), random())),
+                Rotation::Add => list.push((next_epoch(list[0].0), random())),
                 Rotation::Use => list.reverse(),
                 Rotation::Drop => list.truncate(1),
             }
@@ -180,10 +177,10 @@ impl ClusterSecrets {
         let feedback = derive(&self.members, FEEDBACK);
         let aggregation = derive(&self.members, AGGREGATION);
         let accepted = [
-            accept(Purpose::Members, &self.members),
-            accept(Purpose::Request, &self.clients),
-            accept(Purpose::Aggregation, &aggregation),
-            accept(Purpose::Announcement, &feedback),
+            accept_rules(Purpose::Members, &self.members),
+            accept_rules(Purpose::Request, &self.clients),
+            accept_rules(Purpose::Aggregation, &aggregation),
+            accept_rules(Purpose::Announcement, &feedback),
         ];
         let AggregatedMessages {
             reads: seals,
@@ -193,14 +190,14 @@ impl ClusterSecrets {
         ProtectorConfig {
             sockets,
             accepted: accepted.concat(),
-            aggregation: in_use(Purpose::Aggregation, &aggregation).map(|key| Aggregation {
+            aggregation: sending_key(Purpose::Aggregation, &aggregation).map(|key| Aggregation {
                 key,
                 seals,
                 opens,
             }),
-            messages: in_use(Purpose::Members, &self.members),
-            feedback: in_use(Purpose::Feedback, &feedback),
-            announcements: in_use(Purpose::Announcement, &feedback),
+            messages: sending_key(Purpose::Members, &self.members),
+            feedback: sending_key(Purpose::Feedback, &feedback),
+            announcements: sending_key(Purpose::Announcement, &feedback),
             clients: Some((Purpose::Reply, sources(&self.clients))),
             // One token must be valid at all nodes, even during a rolling key rotation.
             addresses: Some(self.archive.derive("addresses")),
@@ -255,21 +252,21 @@ impl GatewayKeys {
             .gates
             .iter()
             .map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
-        let mut config = role(blank, &self.roles);
+        let mut config = role_config(blank, &self.roles);
         config.accepted.extend(requests);
         config
             .accepted
-            .extend(accept(Purpose::Feedback, &self.feedback));
+            .extend(accept_rules(Purpose::Feedback, &self.feedback));
         config
             .accepted
-            .extend(accept(Purpose::Announcement, &self.feedback));
+            .extend(accept_rules(Purpose::Announcement, &self.feedback));
 
         ProtectorConfig {
             sockets: vec![SocketRole {
                 address,
                 answers: 0,
             }],
-            announcements: in_use(Purpose::Announcement, &self.feedback),
+            announcements: sending_key(Purpose::Announcement, &self.feedback),
             clients: Some((Purpose::Refusal, sources(&self.refusals))),
             ..config
         }
@@ -293,10 +290,10 @@ impl AggregatorKeys {
         sockets: Vec<SocketRole>,
         messages: AggregatedMessages,
     ) -> ProtectorConfig {
-        let mut config = role(blank, &self.roles);
+        let mut config = role_config(blank, &self.roles);
         config
             .accepted
-            .extend(accept(Purpose::Aggregation, &self.aggregation));
+            .extend(accept_rules(Purpose::Aggregation, &self.aggregation));
         let rules = |key| Aggregation {
             key,
             seals: |_| true,
@@ -304,7 +301,7 @@ impl AggregatorKeys {
         };
         ProtectorConfig {
             sockets,
-            aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules),
+            aggregation: sending_key(Purpose::Aggregation, &self.aggregation).map(rules),
             ..config
         }
     }
@@ -314,8 +311,8 @@ impl AggregatorKeys {
 /// `roles` secrets.
 pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     ProtectorConfig {
-        accepted: accept(Purpose::Roles, roles),
-        requests: in_use(Purpose::Roles, roles),
+        accepted: accept_rules(Purpose::Roles, roles),
+        requests: sending_key(Purpose::Roles, roles),
         ..blank
     }
 }
@@ -326,11 +323,11 @@ const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
 /// Adds the keys for answering status requests from validated addresses.
-fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
+fn role_config(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
     ProtectorConfig {
-        accepted: accept(Purpose::Roles, roles),
-        answers: in_use(Purpose::Roles, roles),
+        accepted: accept_rules(Purpose::Roles, roles),
+        answers: sending_key(Purpose::Roles, roles),
         addresses,
         ..blank
     }
@@ -350,14 +347,14 @@ fn sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
         .collect()
 }
 
-fn accept(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
+fn accept_rules(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
     sources(secrets)
         .into_iter()
         .map(|(epoch, source)| Accepted::Of(purpose, epoch, source))
         .collect()
 }
 
-fn in_use(purpose: Purpose, secrets: &[(u8, Secret)]) -> Option<Key> {
+fn sending_key(purpose: Purpose, secrets: &[(u8, Secret)]) -> Option<Key> {
     secrets
         .first()
         .map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))

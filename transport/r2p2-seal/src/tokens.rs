@@ -15,12 +15,11 @@ const CACHE_BITS: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct Tokens {
     key: GateKey,
-    /// Direct-mapped, and needed by every request and reply. It can't live with the client's salt,
-    /// which a reply doesn't know.
+    /// A direct-mapped cache, because every request and reply needs a token. Tokens can't be stored
+    /// with the client's salt, which is unknown when replying.
     cache: Box<[Cached]>,
 }
 
-/// What a token is issued for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Subject {
     client: u32,
@@ -30,8 +29,10 @@ struct Subject {
 
 impl Subject {
     fn slot(&self) -> usize {
-        let word = self.address.word() ^ u64::from(self.client) << 32 ^ self.period;
-        (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - CACHE_BITS)) as usize
+        const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+        let word = self.address.word() ^ (u64::from(self.client) << 32) ^ self.period;
+        (word.wrapping_mul(FIBONACCI_MULTIPLIER) >> (u64::BITS - CACHE_BITS)) as usize
     }
 }
 

@@ -36,10 +36,13 @@ impl Window {
         if number >= self.next {
             return true;
         }
+
         let bit = number & (self.len() - 1);
-        self.next - number <= self.len() && self.bits[(bit / 64) as usize] & 1 << (bit % 64) == 0
+        let is_in_window = self.next - number <= self.len();
+        is_in_window && self.bits[(bit / 64) as usize] & (1 << (bit % 64)) == 0
     }
 
+    /// Marks `number` as seen, sliding the window forward if necessary.
     #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
         let len = self.len();
@@ -50,12 +53,13 @@ impl Window {
                 self.bits.fill(0);
             } else {
                 // Go a word at a time, because the sender controls the size of the gap.
-                let mut skipped = self.next;
-                while skipped < number {
-                    let bit = skipped & (len - 1);
-                    let count = (64 - bit % 64).min(number - skipped);
-                    self.bits[(bit / 64) as usize] &= !(u64::MAX >> (64 - count) << (bit % 64));
-                    skipped += count;
+                let mut position = self.next;
+                while position < number {
+                    let bit = position & (len - 1);
+                    let count = (64 - bit % 64).min(number - position);
+                    let mask = (u64::MAX >> (64 - count)) << (bit % 64);
+                    self.bits[(bit / 64) as usize] &= !mask;
+                    position += count;
                 }
             }
             self.next = number.saturating_add(1);

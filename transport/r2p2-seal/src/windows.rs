@@ -16,13 +16,11 @@ pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 }
 const OTHER_SALTS_MAX: usize = 4096;
 /// Maximum number of old salts accepted without a proof, which may be replays.
 const OLD_SALTS_MAX: usize = 64;
-/// Window length for a client's salt, in packets.
 const CLIENT_WINDOW: u64 = 4096;
 /// Window length for a node's salt. Large because its packets queue on several sockets, and its
 /// replies to all clients share one sequence.
 pub(crate) const NODE_WINDOW: u64 = 65_536;
 
-/// State of an accepted salt.
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) gate: GateKey,
@@ -36,13 +34,11 @@ pub(crate) struct Known {
     pub(crate) source: Option<Address>,
 }
 
-/// The quota that a salt counts against.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Quota {
     /// A client, by key number.
     Client(u32),
     Purpose(Purpose),
-    /// Old salts accepted without a proof.
     Old,
 }
 
@@ -63,17 +59,16 @@ pub(crate) struct Windows {
     /// Salts up to this time may have been accepted and forgotten, possibly before a restart. Never
     /// decreases, so that setting the clock back can't make a replay look fresh.
     horizon: WallTime,
-    /// When a proved announcement last revealed clock skew.
     wrong_clock_at: Option<WallTime>,
     window_max: u64,
 }
 
 impl Windows {
-    pub(crate) fn new(hash: RandomState, started: WallTime, window_max: u64) -> Self {
+    pub(crate) fn new(hasher: RandomState, started: WallTime, window_max: u64) -> Self {
         Self {
-            known: HashMap::with_hasher(hash.clone()),
+            known: HashMap::with_hasher(hasher.clone()),
             by_age: VecDeque::new(),
-            counts: HashMap::with_hasher(hash),
+            counts: HashMap::with_hasher(hasher),
             horizon: started + CLOCK_TOLERANCE,
             wrong_clock_at: None,
             window_max: window_max.clamp(64, NODE_WINDOW).next_power_of_two(),
@@ -94,23 +89,23 @@ impl Windows {
         salt.time() > self.horizon && salt.is_young(now)
     }
 
-    /// Whether a FEEDBACK's salt could come from a running node. Any salt could if an announcement
-    /// has recently revealed clock skew.
+    /// Whether a FEEDBACK's salt could come from a running node. Its timestamp is ignored if an
+    /// announcement has recently revealed clock skew.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self
                 .wrong_clock_at
-                .is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
+                .is_some_and(|skew_seen_at| now.abs_diff(skew_seen_at) <= FORGET_AFTER)
     }
 
-    /// Opens a window for `sealed`'s salt and marks its number as seen, or with `all_before`
-    /// everything up to it. Returns `false` if the quota is exhausted.
+    /// Creates a replay window for `sealed`'s salt and marks the packet as seen, along with all
+    /// earlier ones if `reject_earlier` is set. Returns `false` if the quota is exhausted.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,
         sealed: &Sealed,
-        keys: impl FnOnce() -> (GateKey, Option<Traffic>),
-        all_before: bool,
+        take_keys: impl FnOnce() -> (GateKey, Option<Traffic>),
+        reject_earlier: bool,
     ) -> bool {
         let Sealed { seal, name, .. } = sealed;
         if name.purpose == Purpose::Announcement && !seal.salt().is_young(now) {
@@ -121,7 +116,7 @@ impl Windows {
         let (quota, limit) = if is_client {
             let free = CLIENT_SALTS_MAX.saturating_sub(self.len());
             (Quota::Client(name.number()), free)
-        } else if all_before || seal.salt().is_young(now) {
+        } else if reject_earlier || seal.salt().is_young(now) {
             (Quota::Purpose(name.purpose), OTHER_SALTS_MAX)
         } else {
             (Quota::Old, OLD_SALTS_MAX)
@@ -137,14 +132,14 @@ impl Windows {
             NODE_WINDOW
         };
         let mut window = Window::new(self.window_max.min(len));
-        if all_before && !mutated!(NumbersBeforeProofAccepted) {
+        if reject_earlier && !mutated!(NumbersBeforeProofAccepted) {
             window.skip_to(seal.number().into());
         } else {
             window.insert(seal.number().into());
         }
 
-        let (gate, traffic) = keys();
-        let proved_at = if all_before { seal.number() } else { 0 };
+        let (gate, traffic) = take_keys();
+        let proved_at = if reject_earlier { seal.number() } else { 0 };
         self.known.insert(
             seal.salt_id(),
             Known {
@@ -202,7 +197,8 @@ impl Windows {
         };
 
         self.known.remove(&id);
-        // The cap is safe: salts from the future are only accepted for packets that need no proof.
+        // Capping the horizon is safe, because salts from the future are only accepted for packets
+        // that need no proof.
         self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
         match self.counts.get_mut(&quota) {
             Some(count) if *count > 1 => *count -= 1,

@@ -82,10 +82,7 @@ struct PerSocket {
 }
 
 impl<D> Faulty<D> {
-    /// Wraps `inner`, applying `faults` to every socket.
-    ///
-    /// # Panics
-    /// Panics if a probability is out of range.
+    /// Wraps `inner`, applying `faults` to every socket. Panics if a probability is out of range.
     pub fn new(inner: D, seed: u64, faults: Faults) -> Self {
         faults.assert_valid();
         Self {
@@ -98,10 +95,7 @@ impl<D> Faulty<D> {
         }
     }
 
-    /// Overrides the faults for `socket`.
-    ///
-    /// # Panics
-    /// Panics if a probability is out of range.
+    /// Overrides the faults for `socket`. Panics if a probability is out of range.
     pub fn set(&mut self, socket: SocketId, faults: Faults) {
         faults.assert_valid();
         self.socket(socket).faults = faults;
@@ -125,6 +119,7 @@ impl<D> Faulty<D> {
         &mut self.inner
     }
 
+    /// Returns the state of `socket`, creating it with the default faults on first use.
     fn socket(&mut self, socket: SocketId) -> &mut PerSocket {
         if self.sockets.len() <= socket.0 {
             self.sockets.resize(
@@ -166,7 +161,7 @@ impl<D: Queues> Queues for Faulty<D> {
         }
 
         let mut arrived = std::mem::take(&mut self.arrived);
-        let taken = self.inner.receive(socket, budget, &mut arrived);
+        let result = self.inner.receive(socket, budget, &mut arrived);
         for received in arrived.iter() {
             match self.copies(receive_loss, receive_duplication) {
                 Copies::None => self.socket(socket).counters.received_datagrams_lost += 1,
@@ -181,11 +176,11 @@ impl<D: Queues> Queues for Faulty<D> {
 
         arrived.clear();
         self.arrived = arrived;
-        taken
+        result
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let mut sent = std::mem::take(&mut self.sent);
+        let mut outgoing = std::mem::take(&mut self.sent);
         for Outgoing { socket, to, packet } in batch.datagrams() {
             let Faults {
                 transmit_loss,
@@ -194,9 +189,9 @@ impl<D: Queues> Queues for Faulty<D> {
             } = self.socket(*socket).faults;
             match self.copies(transmit_loss, transmit_duplication) {
                 Copies::None => self.socket(*socket).counters.transmitted_datagrams_lost += 1,
-                Copies::One => sent.push(*socket, *to, packet.clone()),
+                Copies::One => outgoing.push(*socket, *to, packet.clone()),
                 Copies::Two => {
-                    sent.push_many(*socket, &[*to, *to], packet.clone());
+                    outgoing.push_many(*socket, &[*to, *to], packet.clone());
                     self.socket(*socket)
                         .counters
                         .transmitted_datagrams_duplicated += 1;
@@ -205,9 +200,9 @@ impl<D: Queues> Queues for Faulty<D> {
         }
         batch.clear();
 
-        let result = self.inner.transmit(&mut sent);
-        sent.clear();
-        self.sent = sent;
+        let result = self.inner.transmit(&mut outgoing);
+        outgoing.clear();
+        self.sent = outgoing;
         result
     }
 }
@@ -218,7 +213,7 @@ enum Copies {
     Two,
 }
 
-/// Doesn't advance `rng` if `probability` is 0.
+/// Returns `true` with the given probability, without advancing `rng` if it is 0.
 fn chance(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability)
 }

@@ -24,7 +24,8 @@ struct SocketLosses {
 }
 
 impl Losses {
-    /// Cheap to call often, because it only checks the counters once per [`INTERVAL`].
+    /// Warns about recurring losses. This is cheap, because it only checks the counters once per
+    /// [`INTERVAL`].
     pub(super) fn report<'a>(
         &mut self,
         now: Instant,

@@ -96,8 +96,9 @@ impl Portable {
         })
     }
 
-    /// Returns `None` if nothing happened.
+    /// Polls once, and returns `None` if there was neither a wake-up nor a readable socket.
     fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<Wake>> {
+        // The poller won't report undrained sockets again, so check them ourselves.
         for (undrained, socket) in self.undrained.iter_mut().zip(&self.sockets.all) {
             if *undrained {
                 let peeked = socket.udp().peek_from(&mut [0]);
@@ -151,22 +152,25 @@ impl Datapath for Portable {
     ) -> io::Result<usize> {
         let socket = &self.sockets.all[id.0];
         let counters = socket.counters();
-        let max = socket.datagram_max();
-        let mut taken = 0;
+        let datagram_max = socket.datagram_max();
+        let mut consumed = 0;
         let mut errors = 0;
 
-        while taken < budget && errors < RECEIVE_ERRORS_MAX {
+        while consumed < budget && errors < RECEIVE_ERRORS_MAX {
             let start = batch.used();
             // The kernel truncates silently, so one extra byte detects oversized datagrams.
-            match socket.udp().recv_from(&mut batch.spare(max + 1)[..=max]) {
-                Ok((len, _)) if len > max => {
-                    taken += 1;
+            match socket
+                .udp()
+                .recv_from(&mut batch.spare(datagram_max + 1)[..=datagram_max])
+            {
+                Ok((len, _)) if len > datagram_max => {
+                    consumed += 1;
                     counters.datagrams_dropped_too_long.add(1);
                 }
                 Ok((len, from)) => {
-                    taken += 1;
-                    let kept = batch.keep(start, len);
-                    batch.record(id, from.into(), None, kept..kept + len);
+                    consumed += 1;
+                    let offset = batch.keep(start, len);
+                    batch.record(id, from.into(), None, offset..offset + len);
                     counters.received_datagrams.add(1);
                     counters.received_buffers.add(1);
                     counters.received_bytes.add(len);
@@ -183,7 +187,7 @@ impl Datapath for Portable {
                 }
             }
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
@@ -288,6 +292,8 @@ impl Sender for Sockets {
     }
 }
 
+/// Sends one datagram, from the socket's configured source address if that is in the receiver's IP
+/// family.
 fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
     // Only Linux accepts an unmapped IPv4 address on a dual-stack socket.
     let target = if socket.is_ipv6() {

@@ -58,21 +58,21 @@ impl<D: Queues> Queues for Protected<D> {
         budget: usize,
         batch: &mut ReceiveBatch,
     ) -> io::Result<usize> {
-        let first = batch.len();
+        let first_new = batch.len();
         // On error, discard anything already appended, since it's unauthenticated.
-        let taken = self
+        let consumed = self
             .inner
             .receive(socket, budget, batch)
-            .inspect_err(|_| batch.filter(first, |_, _, _| None))?;
+            .inspect_err(|_| batch.filter(first_new, |_, _, _| None))?;
         let Some(protector) = &mut self.protector else {
-            return Ok(taken);
+            return Ok(consumed);
         };
-        if batch.len() <= first {
-            return Ok(taken);
+        if batch.len() <= first_new {
+            return Ok(consumed);
         }
 
         let now = batch.read_at_unix_micros().unwrap_or_else(wall_time);
-        batch.filter(first, |socket, from, bytes| {
+        batch.filter(first_new, |socket, from, bytes| {
             protector.open(now, socket.0, from, bytes)
         });
 
@@ -86,7 +86,7 @@ impl<D: Queues> Queues for Protected<D> {
             }
             self.inner.transmit(&mut self.control)?;
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {

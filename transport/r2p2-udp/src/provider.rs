@@ -1,5 +1,3 @@
-//! Selecting a datapath by name.
-
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -112,9 +110,9 @@ impl Provider {
             self.name
         );
 
-        let mut all = registered();
-        all.retain(|other| other.name != self.name);
-        all.push(self);
+        let mut providers = registered();
+        providers.retain(|other| other.name != self.name);
+        providers.push(self);
     }
 
     /// Looks up a built-in or registered provider.
@@ -126,16 +124,18 @@ impl Provider {
             return Ok(Self::default());
         }
 
-        let mut all: Vec<Self> = Self::linux()
+        let mut providers: Vec<Self> = Self::linux()
             .into_iter()
             .chain([Self::portable()])
             .collect();
-        all.extend(registered().iter().cloned());
-        if let Some(provider) = all.iter().find(|provider| provider.name == name) {
+        providers.extend(registered().iter().cloned());
+        if let Some(provider) = providers.iter().find(|provider| provider.name == name) {
             return Ok(provider.clone());
         }
 
-        let known = [Self::AUTO].into_iter().chain(all.iter().map(Self::name));
+        let known = [Self::AUTO]
+            .into_iter()
+            .chain(providers.iter().map(Self::name));
         Err(UnknownDatapath {
             name: name.to_owned(),
             known: known.collect(),

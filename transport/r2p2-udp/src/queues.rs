@@ -1,5 +1,3 @@
-//! The part of a datapath that wrappers intercept.
-
 use std::io;
 use std::sync::Arc;
 
@@ -9,9 +7,6 @@ use crate::datapath::{Datapath, ReceiveBatch, Sender, SocketId, TransmitBatch};
 /// layers wrap. Callers wait on the underlying datapath directly.
 pub trait Queues {
     /// See [`Datapath::receive`]. Wrappers may drop or duplicate datagrams.
-    ///
-    /// # Errors
-    /// Fails if the socket is no longer usable.
     fn receive(
         &mut self,
         socket: SocketId,
@@ -20,9 +15,6 @@ pub trait Queues {
     ) -> io::Result<usize>;
 
     /// See [`Datapath::transmit`].
-    ///
-    /// # Errors
-    /// Fails if a socket is no longer usable.
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
 }
 

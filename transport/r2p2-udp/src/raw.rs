@@ -7,42 +7,47 @@ use std::net::SocketAddrV4;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-const IPV4_LEN: usize = 20;
-const UDP_LEN: usize = 8;
-const UDP: u8 = 17;
+const IPV4_HEADER_LEN: usize = 20;
+const UDP_HEADER_LEN: usize = 8;
+const VERSION_AND_HEADER_LEN: u8 = 0x45;
+const PROTOCOL_UDP: u8 = 17;
 const TTL: u8 = 64;
 const DO_NOT_FRAGMENT: u16 = 0x4000;
 
+// Field positions in the packet.
+const IP_CHECKSUM: std::ops::Range<usize> = 10..12;
+const IP_ADDRESSES: std::ops::Range<usize> = 12..IPV4_HEADER_LEN;
+const UDP_CHECKSUM: std::ops::Range<usize> = IPV4_HEADER_LEN + 6..IPV4_HEADER_LEN + 8;
+
 /// Builds an IPv4 packet containing a UDP datagram.
 pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Bytes {
-    let udp_len = UDP_LEN + payload.len();
-    let mut packet = BytesMut::with_capacity(IPV4_LEN + udp_len);
+    let udp_len = UDP_HEADER_LEN + payload.len();
+    let mut packet = BytesMut::with_capacity(IPV4_HEADER_LEN + udp_len);
 
-    packet.put_slice(&[0x45, 0]);
-    packet.put_u16((IPV4_LEN + udp_len) as u16);
-    // The kernel fills in the identification.
-    packet.put_u16(0);
+    packet.put_slice(&[VERSION_AND_HEADER_LEN, 0]);
+    packet.put_u16((IPV4_HEADER_LEN + udp_len) as u16);
+    packet.put_u16(0); // The kernel fills in the identification.
     packet.put_u16(DO_NOT_FRAGMENT);
-    packet.put_slice(&[TTL, UDP]);
-    packet.put_u16(0);
+    packet.put_slice(&[TTL, PROTOCOL_UDP]);
+    packet.put_u16(0); // Checksum
     packet.put_slice(&from.ip().octets());
     packet.put_slice(&to.ip().octets());
     let checksum = !fold(sum(&packet));
-    packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+    packet[IP_CHECKSUM].copy_from_slice(&checksum.to_be_bytes());
 
     packet.put_u16(from.port());
     packet.put_u16(to.port());
     packet.put_u16(udp_len as u16);
-    packet.put_u16(0);
+    packet.put_u16(0); // Checksum
     packet.put_slice(payload);
 
     // The checksum includes a pseudo-header. 0 means "no checksum", so it's sent as all ones.
-    let pseudo = sum(&packet[12..IPV4_LEN]) + u32::from(UDP) + udp_len as u32;
-    let checksum = match !fold(pseudo + sum(&packet[IPV4_LEN..])) {
+    let pseudo_header = sum(&packet[IP_ADDRESSES]) + u32::from(PROTOCOL_UDP) + udp_len as u32;
+    let checksum = match !fold(pseudo_header + sum(&packet[IPV4_HEADER_LEN..])) {
         0 => u16::MAX,
         checksum => checksum,
     };
-    packet[IPV4_LEN + 6..IPV4_LEN + 8].copy_from_slice(&checksum.to_be_bytes());
+    packet[UDP_CHECKSUM].copy_from_slice(&checksum.to_be_bytes());
     packet.freeze()
 }
 
@@ -56,7 +61,6 @@ fn sum(bytes: &[u8]) -> u32 {
     words + rest.first().map_or(0, |last| u32::from(*last) << 8)
 }
 
-/// Folds a ones' complement sum to 16 bits.
 fn fold(sum: u32) -> u16 {
     let once = (sum & 0xffff) + (sum >> 16);
     ((once & 0xffff) + (once >> 16)) as u16

@@ -65,7 +65,6 @@ pub(crate) struct Socket {
     is_ipv6: bool,
     options: SocketOptions,
     counters: Counters,
-    /// Send failures, which are logged if they recur.
     send_errors: Mutex<Recurring>,
     source: Mutex<Option<IpAddr>>,
 }
@@ -136,6 +135,7 @@ impl Socket {
 
     pub(crate) fn set_dscp(&self, dscp: u8) -> io::Result<()> {
         let socket = SockRef::from(&self.udp);
+        // The low two bits are for ECN.
         let class = u32::from(dscp) << 2;
         if self.is_ipv6 {
             socket.set_tclass_v6(class)?;
@@ -215,13 +215,13 @@ impl Counters {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(
             Ordering::Relaxed,
             Ordering::Relaxed,
-            |before| {
-                let more = drops.wrapping_sub(before as u32);
+            |total| {
+                let new_drops = drops.wrapping_sub(total as u32);
                 // Ignore a stale reading that raced with a newer one.
-                if more >= 1 << 31 {
+                if new_drops >= 1 << 31 {
                     return None;
                 }
-                Some(before + u64::from(more))
+                Some(total + u64::from(new_drops))
             },
         );
     }
@@ -250,9 +250,9 @@ impl Counters {
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(crate) fn add(&self, more: usize) {
-        if more > 0 {
-            self.0.fetch_add(more as u64, Ordering::Relaxed);
+    pub(crate) fn add(&self, amount: usize) {
+        if amount > 0 {
+            self.0.fetch_add(amount as u64, Ordering::Relaxed);
         }
     }
 

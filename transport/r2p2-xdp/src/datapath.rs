@@ -1,5 +1,3 @@
-//! The `linux` datapath, extended with AF_XDP rings.
-
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
@@ -37,6 +35,7 @@ pub(crate) struct Xdp {
 }
 
 impl Xdp {
+    /// Opens the `linux` datapath on the sockets, and claims rings for those that can use them.
     pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
         device
             .start_thread()
@@ -120,9 +119,9 @@ impl Datapath for Xdp {
         };
 
         if !input.has_frames() {
-            let taken = self.linux.receive(socket, budget, batch)?;
-            input.socket = SocketState::after_read(taken, budget);
-            return Ok(taken);
+            let consumed = self.linux.receive(socket, budget, batch)?;
+            input.socket = SocketState::after_read(consumed, budget);
+            return Ok(consumed);
         }
         if input.socket == SocketState::Empty {
             input.socket = SocketState::Unknown;
@@ -130,19 +129,21 @@ impl Datapath for Xdp {
         }
 
         // Either may be flooded, so each gets half the budget plus whatever the other leaves.
-        let mut taken = input.receive(self.clock, socket, budget / 2, batch);
-        taken += self.linux.receive(socket, budget - taken, batch)?;
-        input.socket = SocketState::after_read(taken, budget);
-        Ok(taken + input.receive(self.clock, socket, budget.saturating_sub(taken), batch))
+        let mut consumed = input.receive(self.clock, socket, budget / 2, batch);
+        consumed += self.linux.receive(socket, budget - consumed, batch)?;
+        input.socket = SocketState::after_read(consumed, budget);
+        Ok(consumed + input.receive(self.clock, socket, budget.saturating_sub(consumed), batch))
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         self.sender.transmit(batch)
     }
 
+    /// Waits on the rings and sockets. Checking the rings needs no system call, so while spinning
+    /// the sockets are only polled at intervals.
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        let mut peeked = Peek::Poll;
-        let mut peeked_at = Instant::ZERO;
+        let mut last_peek = Peek::Poll;
+        let mut last_peek_at = Instant::ZERO;
         let wake = self.linux.wait_with(deadline, |now| {
             let has_frames = self
                 .inputs
@@ -154,8 +155,8 @@ impl Datapath for Xdp {
             } else {
                 IDLE_POLL_INTERVAL
             };
-            peeked_at = now;
-            peeked = if now >= self.polled_at + interval {
+            last_peek_at = now;
+            last_peek = if now >= self.polled_at + interval {
                 self.polled_at = now;
                 Peek::Poll
             } else if has_frames {
@@ -163,12 +164,12 @@ impl Datapath for Xdp {
             } else {
                 Peek::Idle
             };
-            peeked
+            last_peek
         })?;
 
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let Some(input) = input else { continue };
-            let is_readable = match peeked {
+            let is_readable = match last_peek {
                 Peek::Ready => input.socket == SocketState::Readable,
                 Peek::Idle | Peek::Poll => self.linux.readable(SocketId(index)),
             };
@@ -179,8 +180,8 @@ impl Datapath for Xdp {
             };
         }
 
-        if peeked_at >= self.report_at {
-            self.report_overflows(peeked_at);
+        if last_peek_at >= self.report_at {
+            self.report_overflows(last_peek_at);
         }
         Ok(wake)
     }
@@ -243,7 +244,6 @@ impl Datapath for Xdp {
     }
 }
 
-/// Receive state for a socket with rings.
 #[derive(Debug)]
 struct Input {
     rings: Rings,
@@ -271,8 +271,8 @@ enum SocketState {
 }
 
 impl SocketState {
-    fn after_read(taken: usize, budget: usize) -> Self {
-        if taken < budget {
+    fn after_read(consumed: usize, budget: usize) -> Self {
+        if consumed < budget {
             Self::Unknown
         } else {
             Self::Readable
@@ -306,6 +306,8 @@ impl Input {
         self.rings.all().iter().any(Receiver::has_frames)
     }
 
+    /// Copies up to `budget` datagrams from the rings into `batch`, and returns how many frames
+    /// that consumed.
     fn receive(
         &mut self,
         clock: Clock,
@@ -320,7 +322,7 @@ impl Input {
         let now = clock.now();
         // Timestamps outside this range mean that we're in a different time namespace.
         let plausible = self.drained_at - TIMESTAMP_SLACK..=now + TIMESTAMP_SLACK;
-        let mut handle = |frame: &[u8]| {
+        let mut handle_frame = |frame: &[u8]| {
             // The port can differ if the frame was in flight while the ring was reassigned.
             let Some(datagram) =
                 Datagram::parse(frame).filter(|datagram| datagram.destination_port == self.port)
@@ -355,18 +357,17 @@ impl Input {
         let rings = self.rings.all_mut();
         self.first_ring = (self.first_ring + 1) % rings.len();
         let (wrapped, from_first) = rings.split_at_mut(self.first_ring);
-        let mut taken = 0;
+        let mut consumed = 0;
         for ring in from_first.iter_mut().chain(wrapped) {
-            taken += ring.receive(budget - taken, &mut handle);
+            consumed += ring.receive(budget - consumed, &mut handle_frame);
         }
 
-        if taken < budget {
+        if consumed < budget {
             self.drained_at = now;
         }
-        taken
+        consumed
     }
 
-    /// Returns an epoll instance covering the socket and its rings.
     fn combine_descriptors(&self, socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
         let combined = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for fd in self.rings.all().iter().map(AsFd::as_fd).chain([socket]) {

@@ -26,7 +26,6 @@ const QUEUES_MAX: u32 = 16;
 const SLOTS_MAX: u32 = 256;
 /// Routes beyond this are dropped and requested again a second later.
 const PENDING_ROUTES_MAX: usize = 1024;
-/// Minimum time between route queries.
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// The kernel doesn't announce new receive queues, so we poll.
@@ -51,7 +50,6 @@ pub(crate) struct Device {
     /// The only lock on the hot path. Never held during a netlink call.
     output: Mutex<Output>,
     control: Mutex<Control>,
-    /// Channel to the monitor thread, once started.
     pending_routes: OnceLock<SyncSender<Route>>,
 }
 
@@ -70,7 +68,6 @@ impl Output {
 #[derive(Debug)]
 struct Control {
     monitor: Monitor,
-    /// Slots created so far.
     slots: u32,
     free_slots: Vec<Slot>,
     /// Socket addresses by slot.
@@ -114,14 +111,15 @@ impl Device {
         Ok(device)
     }
 
+    /// Opens the interface's receive queues, and attaches the XDP program to it.
     pub(crate) fn attach(name: &str) -> Result<Self, AttachError> {
         let monitor = Monitor::open(name)?;
         check_capabilities()?;
         let clock = Clock::new();
 
         // Assume one queue if the driver doesn't say.
-        let all_queues = sys::receive_queues(name).unwrap_or(1).max(1);
-        let queue_count = all_queues.min(QUEUES_MAX);
+        let total_queues = sys::receive_queues(name).unwrap_or(1).max(1);
+        let queue_count = total_queues.min(QUEUES_MAX);
         let mut queues = Vec::new();
         let mut transmitters = Vec::new();
         for number in 0..queue_count {
@@ -148,7 +146,7 @@ impl Device {
             _link: link,
             program,
             queues,
-            unused_queues: all_queues - queue_count,
+            unused_queues: total_queues - queue_count,
             // Transmit on a single queue to preserve order.
             output: Mutex::new(Output {
                 transmitter: transmitters.swap_remove(0),
@@ -222,17 +220,18 @@ impl Device {
     }
 }
 
+/// Opens and binds receive queue `number`. `queue_count` is only used in the error message.
 fn open_queue(
     clock: Clock,
     interface: u32,
     number: u32,
-    count: u32,
+    queue_count: u32,
 ) -> Result<(Arc<Queue>, Transmitter), AttachError> {
     // A killed process's memory counts against the limit until the kernel frees its queues.
     let (queue, transmitter) = retry(clock, libc::ENOBUFS, || Queue::new(interface, number))
         .map_err(|error| match error.raw_os_error() {
             Some(libc::ENOBUFS) => AttachError::LockedMemory {
-                mebibytes: (count as usize * UMEM_SIZE).div_ceil(1 << 20),
+                mebibytes: (queue_count as usize * UMEM_SIZE).div_ceil(1 << 20),
             },
             _ => AttachError::system("open an AF_XDP socket")(error),
         })?;
@@ -299,9 +298,11 @@ impl Device {
         self.steer(control);
     }
 
-    /// Updates the program's map. Failures are retried on the next refresh.
+    /// Updates the program's map to match the sockets and local addresses. Failures are retried on
+    /// the next refresh.
     fn steer(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
+        // Keep tracking a redirect that couldn't be removed.
         control.redirects.retain(|address, _| {
             wanted.contains_key(address) || self.program.pass(*address).is_err()
         });
@@ -317,7 +318,6 @@ impl Device {
 }
 
 impl Device {
-    /// The clock for [`Self::next_hop`].
     pub(crate) fn clock(&self) -> Clock {
         self.clock
     }
@@ -326,7 +326,8 @@ impl Device {
         lock(&self.output)
     }
 
-    /// Returns `None` if the caller should use the socket.
+    /// Returns the cached next hop for `route`, or `None` if the caller should use the socket. Asks
+    /// the monitor thread to resolve the route if that is due.
     #[inline]
     pub(crate) fn next_hop(
         &self,
@@ -344,8 +345,8 @@ impl Device {
         }
     }
 
-    /// Starts the monitor thread, if needed. Doing so while attaching would leave it with our
-    /// capabilities.
+    /// Starts the monitor thread, unless it's running. It isn't started while attaching, because it
+    /// would inherit our capabilities.
     pub(crate) fn start_thread(self: &Arc<Self>) -> io::Result<()> {
         let _guard = lock(&self.control);
         if self.pending_routes.get().is_some() {
@@ -361,6 +362,8 @@ impl Device {
         Ok(())
     }
 
+    /// Runs the monitor thread, which resolves routes on request and periodically reloads the
+    /// interface's configuration.
     #[expect(
         clippy::disallowed_methods,
         reason = "the pause limits the rate of queries"
@@ -421,7 +424,6 @@ impl Device {
     }
 }
 
-/// A socket's receive rings, returned to the device on drop.
 #[derive(Debug)]
 pub(crate) struct Rings {
     device: Arc<Device>,
@@ -440,7 +442,6 @@ impl Rings {
         &mut self.slot.rings
     }
 
-    /// Frames dropped since this socket claimed the rings.
     pub(crate) fn dropped(&self) -> u64 {
         self.slot.dropped().saturating_sub(self.dropped_before)
     }

@@ -1,5 +1,3 @@
-//! Errors attaching to an interface.
-
 use std::io;
 
 use rustix::thread::{CapabilitySet, capabilities};

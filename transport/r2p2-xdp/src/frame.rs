@@ -1,5 +1,3 @@
-//! Ethernet, IPv4 and UDP framing.
-
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use etherparse::{
@@ -14,7 +12,6 @@ pub(crate) const HEADERS_LEN: usize = Ethernet2Header::LEN + IP_HEADERS_LEN;
 pub(crate) const MTU: usize = 1500;
 pub(crate) const FRAME_MAX: usize = Ethernet2Header::LEN + MTU;
 
-/// Headers for one flow.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Headers {
     pub(crate) source_mac: Mac,

@@ -1,5 +1,3 @@
-//! Tracking an interface's network configuration.
-
 use std::fs::File;
 use std::io::{self, Seek};
 
@@ -11,7 +9,8 @@ use crate::netlink::{Link, Netlink};
 use crate::next_hops::{NextHop, Resolution, Route};
 use crate::steering::{LocalAddresses, parse_groups};
 
-/// Opens all its descriptors up front, so that it works from any thread and in a later sandbox.
+/// Tracks an interface. All descriptors are opened up front, so that it works from any thread and
+/// in a later sandbox.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     name: String,
@@ -22,7 +21,6 @@ pub(crate) struct Monitor {
     /// `None` once the interface has been removed.
     link: Option<Link>,
     addresses: LocalAddresses,
-    /// Whether `link` and the unicast addresses need reloading.
     is_stale: bool,
 }
 

@@ -23,7 +23,6 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use crate::frame::Mac;
 use crate::next_hops::Route;
 
-/// An Ethernet interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Link {
     pub(crate) index: u32,
@@ -82,7 +81,7 @@ impl Netlink {
         for attribute in reply.attributes {
             match attribute {
                 LinkAttribute::Address(bytes) => mac = bytes.try_into().ok(),
-                LinkAttribute::Mtu(bytes) => mtu = bytes as usize,
+                LinkAttribute::Mtu(value) => mtu = value as usize,
                 _ => {}
             }
         }
@@ -195,6 +194,7 @@ impl Netlink {
             })
     }
 
+    /// Sends `request` to the kernel, and collects its replies.
     fn call(
         &mut self,
         request: RouteNetlinkMessage,
@@ -214,7 +214,8 @@ impl Netlink {
         loop {
             let (bytes, sender) = self.socket.recv_from_full()?;
             let mut rest = &bytes[..];
-            while !rest.is_empty() && sender.port_number() == 0 {
+            let is_from_kernel = sender.port_number() == 0;
+            while !rest.is_empty() && is_from_kernel {
                 let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest)
                     .map_err(io::Error::other)?;
                 rest = rest

@@ -52,7 +52,6 @@ impl Program {
         self.addresses.insert(key(address), slot * self.queues)
     }
 
-    /// Undoes [`Self::redirect`].
     pub(crate) fn pass(&self, address: SocketAddrV4) -> io::Result<()> {
         self.addresses.remove(key(address))
     }
@@ -70,6 +69,8 @@ fn key(address: SocketAddrV4) -> [u8; 8] {
     [a, b, c, d, high, low, 0, 0]
 }
 
+/// Builds the program, which looks up a frame's destination in `addresses` and redirects it to one
+/// of the `rings`.
 fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Vec<Instruction> {
     use Register::{R0, R1, R2, R3, R4, R6, R7, R8, R10};
 
@@ -86,6 +87,8 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     const DESTINATION_PORT: i16 = 36;
     // Offset of the map key on the stack.
     const KEY: i16 = -8;
+    const IPV4_WITHOUT_OPTIONS: i32 = 0x45;
+    const MORE_FRAGMENTS_AND_OFFSET: u16 = 0x3fff;
 
     let big_endian = |value: u16| i32::from(value.to_be());
     let mut code = Assembler::default();
@@ -96,6 +99,7 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     code.load(Size::U32, R8, R1, RX_QUEUE);
     code.pass_if(R8, Test::AtLeast, queues.cast_signed());
 
+    // Pass frames shorter than the headers or longer than `FRAME_MAX`.
     code.set(R4, R7);
     code.add(R4, HEADERS_LEN as i32);
     code.pass_if(R4, Test::Above, R6);
@@ -106,12 +110,11 @@ fn assemble(addresses: BorrowedFd<'_>, rings: BorrowedFd<'_>, queues: u32) -> Ve
     code.load(Size::U16, R4, R7, ETHER_TYPE);
     code.pass_if(R4, Test::NotEqual, big_endian(libc::ETH_P_IP as u16));
     code.load(Size::U8, R4, R7, VERSION_AND_LENGTH);
-    code.pass_if(R4, Test::NotEqual, 0x45);
+    code.pass_if(R4, Test::NotEqual, IPV4_WITHOUT_OPTIONS);
     code.load(Size::U8, R4, R7, PROTOCOL);
     code.pass_if(R4, Test::NotEqual, libc::IPPROTO_UDP);
-    // Check the "more fragments" flag and the offset.
     code.load(Size::U16, R4, R7, FRAGMENT);
-    code.pass_if(R4, Test::AnyBit, big_endian(0x3fff));
+    code.pass_if(R4, Test::AnyBit, big_endian(MORE_FRAGMENTS_AND_OFFSET));
 
     // R0 = addresses.get(key)
     code.set(R4, 0);
@@ -204,12 +207,21 @@ struct Assembler {
 }
 
 impl Assembler {
+    const MOVE: u8 = 0xb7;
+    const ADD: u8 = 0x07;
+    const LOAD: u8 = 0x61;
+    const STORE: u8 = 0x63;
+    const LOAD_IMMEDIATE_64: u8 = 0x18;
+    const CALL: u8 = 0x85;
+    const EXIT: u8 = 0x95;
+    const SOURCE_IS_REGISTER: u8 = 0x08;
+
     fn set(&mut self, target: Register, value: impl Into<Operand>) {
-        self.operate(0xb7, target, value.into());
+        self.operate(Self::MOVE, target, value.into());
     }
 
     fn add(&mut self, target: Register, value: impl Into<Operand>) {
-        self.operate(0x07, target, value.into());
+        self.operate(Self::ADD, target, value.into());
     }
 
     fn pass_if(&mut self, left: Register, test: Test, right: impl Into<Operand>) {
@@ -219,7 +231,7 @@ impl Assembler {
 
     fn load(&mut self, size: Size, target: Register, base: Register, offset: i16) {
         self.code.push(Instruction::new(
-            0x61 | size as u8,
+            Self::LOAD | size as u8,
             target as u8,
             base as u8,
             offset,
@@ -229,7 +241,7 @@ impl Assembler {
 
     fn store(&mut self, size: Size, base: Register, offset: i16, value: Register) {
         self.code.push(Instruction::new(
-            0x63 | size as u8,
+            Self::STORE | size as u8,
             base as u8,
             value as u8,
             offset,
@@ -242,7 +254,7 @@ impl Assembler {
 
         // A 64-bit immediate takes two instructions.
         self.code.push(Instruction::new(
-            0x18,
+            Self::LOAD_IMMEDIATE_64,
             target as u8,
             PSEUDO_MAP_FD,
             0,
@@ -253,23 +265,28 @@ impl Assembler {
 
     fn call(&mut self, helper: Helper) {
         self.code
-            .push(Instruction::new(0x85, 0, 0, 0, helper as i32));
+            .push(Instruction::new(Self::CALL, 0, 0, 0, helper as i32));
     }
 
     fn exit(&mut self, action: i32) {
         self.set(Register::R0, action);
-        self.code.push(Instruction::new(0x95, 0, 0, 0, 0));
+        self.code.push(Instruction::new(Self::EXIT, 0, 0, 0, 0));
     }
 
     fn operate(&mut self, opcode: u8, target: Register, operand: Operand) {
         self.code.push(match operand {
-            Operand::Register(source) => {
-                Instruction::new(opcode | 0x08, target as u8, source as u8, 0, 0)
-            }
+            Operand::Register(source) => Instruction::new(
+                opcode | Self::SOURCE_IS_REGISTER,
+                target as u8,
+                source as u8,
+                0,
+                0,
+            ),
             Operand::Immediate(value) => Instruction::new(opcode, target as u8, 0, 0, value),
         });
     }
 
+    /// Appends the `XDP_PASS` exit, and points all jumps at it.
     fn finish(mut self) -> Vec<Instruction> {
         let pass = self.code.len();
         for &jump in &self.jumps {

@@ -93,7 +93,7 @@ impl XdpSender {
         let mut output = self.device.output();
         let now = self.device.clock().now();
         let deadline = now + TRANSMIT_WAIT;
-        let mut last_socket = None;
+        let mut last_ring_socket = None;
         batch.retain(|Outgoing { socket, to, packet }| {
             let port = &mut ports[socket.0];
             let flow = flows
@@ -113,6 +113,8 @@ impl XdpSender {
                     .transmitter()
                     .push(|buffer| headers.write(packet, buffer))
             };
+
+            // If no frame is free, flush and retry until the deadline.
             let mut is_queued = push(&mut output);
             while !is_queued {
                 self.flush(&mut output, deadline, &mut port.counters);
@@ -123,21 +125,21 @@ impl XdpSender {
                 }
             }
             port.count(is_queued, packet.len());
-            last_socket = Some(*socket);
+            last_ring_socket = Some(*socket);
             false
         });
 
-        if let Some(socket) = last_socket {
+        if let Some(socket) = last_ring_socket {
             self.flush(&mut output, deadline, &mut ports[socket.0].counters);
         }
     }
 
-    /// The kernel doesn't say which frame failed, so errors are charged to the socket that queued
-    /// the last one.
+    /// Flushes the ring until it's empty, or stalled past `deadline`. The kernel doesn't say which
+    /// frame failed, so errors are charged to the socket that queued the last one.
     fn flush(&self, output: &mut Output, deadline: Instant, counters: &mut SocketCounters) {
         let transmitter = output.transmitter();
         loop {
-            let queued = transmitter.queued();
+            let queued_before = transmitter.queued();
             match transmitter.flush() {
                 Ok(dropped) => counters.datagrams_dropped_send_buffer_full += dropped,
                 // The interface is down or gone. The monitor will fall back to the sockets.
@@ -147,9 +149,9 @@ impl XdpSender {
                 }
             }
 
-            let left = transmitter.queued();
-            let is_stalled = left == queued;
-            if left == 0 || (is_stalled && self.device.clock().now() >= deadline) {
+            let queued_after = transmitter.queued();
+            let is_stalled = queued_after == queued_before;
+            if queued_after == 0 || (is_stalled && self.device.clock().now() >= deadline) {
                 return;
             }
         }
@@ -181,7 +183,6 @@ impl Sender for XdpSender {
     }
 }
 
-/// Transmit state for a socket.
 #[derive(Debug)]
 pub(crate) struct Port {
     socket: UdpSocket,

@@ -18,31 +18,32 @@ pub(crate) fn redirects(
     sockets: &BTreeMap<u32, SocketAddrV4>,
     local: &LocalAddresses,
 ) -> BTreeMap<SocketAddrV4, u32> {
-    let mut slots = BTreeMap::<SocketAddrV4, Vec<u32>>::new();
+    let mut candidates = BTreeMap::<SocketAddrV4, Vec<u32>>::new();
     for (&slot, bound) in sockets {
         let mut ips: Vec<_> = local
             .unicast
             .iter()
             .filter(|ip| bound.ip().is_unspecified() || *ip == bound.ip())
             .collect();
-        // The kernel counts group members across all ports.
-        let own_members = sockets
+        // Redirect a group only if all its members are ours. The kernel counts them across all
+        // ports.
+        let our_members = sockets
             .values()
             .filter(|other| other.ip() == bound.ip())
             .count();
-        if local.groups.get(bound.ip()) == Some(&own_members) {
+        if local.groups.get(bound.ip()) == Some(&our_members) {
             ips.push(bound.ip());
         }
 
         for ip in ips {
-            slots
+            candidates
                 .entry(SocketAddrV4::new(*ip, bound.port()))
                 .or_default()
                 .push(slot);
         }
     }
 
-    slots
+    candidates
         .into_iter()
         .filter(|(_, slots)| slots.len() == 1)
         .map(|(address, slots)| (address, slots[0]))

@@ -11,18 +11,17 @@ const NT_GNU_BUILD_ID: u32 = 3;
 /// read-only segments.
 pub(crate) fn id() -> u64 {
     let segments = own_segments();
-    let of_kind = |kind| {
+    let segments_of_kind = |kind| {
         segments
             .iter()
             .filter(move |segment| segment.kind == kind)
             .map(|segment| segment.bytes)
     };
-    of_kind(libc::PT_NOTE)
+    segments_of_kind(libc::PT_NOTE)
         .find_map(in_notes)
-        .unwrap_or_else(|| checksum(of_kind(libc::PT_LOAD)))
+        .unwrap_or_else(|| checksum(segments_of_kind(libc::PT_LOAD)))
 }
 
-/// An ELF segment in memory.
 struct Segment {
     kind: u32,
     bytes: &'static [u8],
@@ -30,6 +29,8 @@ struct Segment {
 
 /// Returns the read-only segments of the executable or library containing this code.
 fn own_segments() -> Vec<Segment> {
+    /// Collects the segments of the object `info` if it contains this code. Returns 1 in that case,
+    /// which stops the iteration, and otherwise 0.
     unsafe extern "C" fn visit(
         info: *mut libc::dl_phdr_info,
         _: usize,
@@ -42,6 +43,7 @@ fn own_segments() -> Vec<Segment> {
         let base = unsafe { (*info).dlpi_addr } as usize;
         // SAFETY: `found` points to the vector below.
         let found = unsafe { &mut *found.cast::<Vec<Segment>>() };
+
         let ranges = headers.iter().map(|header| {
             let start = base.wrapping_add(header.p_vaddr as usize);
             (header, start..start.wrapping_add(header.p_filesz as usize))
@@ -50,10 +52,10 @@ fn own_segments() -> Vec<Segment> {
             .clone()
             .filter(|(header, _)| header.p_type == libc::PT_LOAD);
         let own_address = (own_segments as *const ()).addr();
-        if !loaded
+        let contains_this_code = loaded
             .clone()
-            .any(|(_, range)| range.contains(&own_address))
-        {
+            .any(|(_, range)| range.contains(&own_address));
+        if !contains_this_code {
             return 0;
         }
 
@@ -84,13 +86,15 @@ fn own_segments() -> Vec<Segment> {
 /// Finds the first eight bytes of the GNU build id in a note segment.
 fn in_notes(mut notes: &[u8]) -> Option<u64> {
     loop {
-        let word = |at: usize| Some(u32::from_ne_bytes(*notes.get(4 * at..)?.first_chunk()?));
+        // A note is a header of three 32-bit words, then a name and contents, each padded to a
+        // whole word.
+        let word = |index: usize| Some(u32::from_ne_bytes(*notes.get(4 * index..)?.first_chunk()?));
         let name_len = word(0)? as usize;
-        let len = word(1)? as usize;
+        let contents_len = word(1)? as usize;
         let kind = word(2)?;
 
         let (name, rest) = notes[12..].split_at_checked(name_len.next_multiple_of(4))?;
-        let (contents, rest) = rest.split_at_checked(len.next_multiple_of(4))?;
+        let (contents, rest) = rest.split_at_checked(contents_len.next_multiple_of(4))?;
         if kind == NT_GNU_BUILD_ID && name == b"GNU\0" {
             return contents.first_chunk().copied().map(u64::from_be_bytes);
         }

@@ -41,15 +41,16 @@ struct Word {
     inheritable: u32,
 }
 
+/// Removes [`FOR_BYPASS`] from the calling thread, so that it can't regain them.
 pub(crate) fn drop_for_bypass() -> io::Result<()> {
     let before = read()?;
     let mut after = before;
     for capability in FOR_BYPASS {
         let word = &mut after[capability as usize / 32];
-        let others = !(1 << (capability % 32));
-        word.effective &= others;
-        word.permitted &= others;
-        word.inheritable &= others;
+        let keep_mask = !(1 << (capability % 32));
+        word.effective &= keep_mask;
+        word.permitted &= keep_mask;
+        word.inheritable &= keep_mask;
     }
     if after == before {
         return Ok(());
@@ -57,7 +58,8 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
 
     // Otherwise `exec` would grant them again, to root or through file capabilities.
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1)?;
-    if before[0].effective & (1 << CAP_SETPCAP) != 0 {
+    let can_change_bounding_set = before[0].effective & (1 << CAP_SETPCAP) != 0;
+    if can_change_bounding_set {
         for capability in FOR_BYPASS {
             match prctl(libc::PR_CAPBSET_DROP, capability.into()) {
                 // Kernels before 5.8 don't have `CAP_BPF`.

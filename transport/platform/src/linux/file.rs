@@ -17,7 +17,7 @@ pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
 }
 
 pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
-    let Ok(from) = offsets.start.try_into() else {
+    let Ok(start) = offsets.start.try_into() else {
         return;
     };
     // A length of 0 would mean the rest of the file.
@@ -28,7 +28,7 @@ pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
     // Disable readahead, or the next call would evict those pages only to read them again.
     for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
         // SAFETY: the descriptor is open, and the call accesses no memory.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), from, len, advice) };
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), start, len, advice) };
     }
 }
 

@@ -12,8 +12,10 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// Size of an `nlmsghdr` plus an `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
 // Offsets in the reply, an `nlmsghdr` followed by an `inet_diag_msg`.
-const UID_AT: usize = 80;
-const INODE_AT: usize = 84;
+const UID_OFFSET: usize = 80;
+const INODE_OFFSET: usize = 84;
+const MESSAGE_TYPE: std::ops::Range<usize> = 4..6;
+const PORTS: std::ops::Range<usize> = 20..24;
 
 pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     let is_local = [local, peer]
@@ -32,7 +34,7 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     } else {
         libc::AF_INET6
     };
-    let ip = |address: SocketAddr| match address.ip().to_canonical() {
+    let padded_ip = |address: SocketAddr| match address.ip().to_canonical() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
     };
@@ -50,8 +52,8 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         &[family as u8, libc::IPPROTO_TCP as u8, 0, 0],
         &all_states,
         ports.as_flattened(),
-        &ip(source),
-        &ip(destination),
+        &padded_ip(source),
+        &padded_ip(destination),
         &any_interface,
         &no_cookie,
     ];
@@ -63,9 +65,9 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     socket.send(&request.concat()).ok()?;
     let mut reply = [0; 512];
     let len = socket.read(&mut reply).ok()?;
-    let field = |at: usize| {
+    let u32_at = |offset: usize| {
         reply[..len]
-            .get(at..)?
+            .get(offset..)?
             .first_chunk()
             .copied()
             .map(u32::from_ne_bytes)
@@ -73,12 +75,12 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
 
     // If there's no such connection, the kernel may report a listener instead. A closed socket has
     // inode 0 and uid 0.
-    let is_connection =
-        reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[20..24] == *ports.as_flattened();
-    if !is_connection || field(INODE_AT)? == 0 {
+    let is_connection = reply[MESSAGE_TYPE] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()
+        && reply[PORTS] == *ports.as_flattened();
+    if !is_connection || u32_at(INODE_OFFSET)? == 0 {
         return None;
     }
-    field(UID_AT)
+    u32_at(UID_OFFSET)
 }
 
 #[cfg(test)]

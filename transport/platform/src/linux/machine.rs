@@ -31,14 +31,15 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
     let root = Path::new("/sys/fs/cgroup");
     let mut files = Vec::new();
     for line in groups.lines() {
-        let Some((controllers, own)) = line
+        // Each line is `id:controllers:/path`. In cgroup v2, `controllers` is empty.
+        let Some((controllers, own_group)) = line
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(":/"))
         else {
             continue;
         };
 
-        let groups = Path::new(own).ancestors();
+        let groups = Path::new(own_group).ancestors();
         if controllers.is_empty() {
             files.extend(groups.map(|group| root.join(group).join(v2_file)));
         } else if controllers.split(',').any(|name| name == controller) {

@@ -61,23 +61,37 @@ pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
     Ok(socket)
 }
 
-pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) -> bool {
+/// Drains the netlink socket, and calls `on_removed` with the index of each removed interface.
+/// Returns whether there were any messages.
+pub(crate) fn read_changes(mut socket: &Socket, on_removed: &mut dyn FnMut(u32)) -> bool {
     // On a router, routes may change faster than we can read them.
     const READS_MAX: usize = 1024;
 
     for count in 0..READS_MAX {
         // An `nlmsghdr` and the start of an `ifinfomsg`. The kernel discards the rest.
-        let mut start = [0; 24];
+        let mut header = [0; 24];
         if socket
-            .read(&mut start)
+            .read(&mut header)
             .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         {
             return count > 0;
         }
 
-        let [_, _, _, _, low, high, .., a, b, c, d] = start;
-        if u16::from_ne_bytes([low, high]) == libc::RTM_DELLINK {
-            removed(u32::from_ne_bytes([a, b, c, d]));
+        let [
+            _,
+            _,
+            _,
+            _,
+            type_0,
+            type_1,
+            ..,
+            index_0,
+            index_1,
+            index_2,
+            index_3,
+        ] = header;
+        if u16::from_ne_bytes([type_0, type_1]) == libc::RTM_DELLINK {
+            on_removed(u32::from_ne_bytes([index_0, index_1, index_2, index_3]));
         }
     }
     true

@@ -52,7 +52,7 @@ pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
         };
 
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-        // The command name is in parentheses and may contain anything.
+        // The format is `pid (command) state ppid ...`, and the command may contain anything.
         let parent = stat
             .rsplit(')')
             .next()
@@ -65,6 +65,7 @@ pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
 }
 
 pub(crate) fn descendants() -> Vec<u32> {
+    // Search breadth-first from this process, which is left out of the result.
     let mut children = children();
     let mut found = vec![std::process::id()];
     let mut next = 0;
@@ -80,14 +81,14 @@ pub(crate) fn cpu_time(pid: u32) -> io::Result<Duration> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
     let nanos = threads
         .filter_map(|thread| number(thread.path().join("schedstat"), ""))
-        .reduce(|sum, one| sum + one);
+        .reduce(|sum, nanos| sum + nanos);
     nanos
         .map(Duration::from_nanos)
         .ok_or_else(|| io::Error::other(format!("cannot read CPU time from /proc/{pid}/task")))
 }
 
 pub(crate) fn own_memory() -> u64 {
-    number("/proc/self/status", "VmRSS:").unwrap_or(0) << 10
+    number("/proc/self/status", "VmRSS:").unwrap_or(0) << 10 // KiB to bytes
 }
 
 pub(crate) fn status_bytes(pid: u32, name: &str) -> io::Result<u64> {

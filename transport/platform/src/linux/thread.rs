@@ -23,6 +23,7 @@ pub(crate) fn set_priority(priority: Priority) {
     }
 }
 
+/// Sets the calling thread's scheduling policy and time slice, keeping its niceness.
 fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
     // SAFETY: the call accesses no memory. Niceness is per thread; 0 is the caller.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
@@ -88,6 +89,8 @@ pub(crate) fn exact_timers() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1) };
 }
 
+/// Gives the thread a private descriptor table, and closes everything in it except `keep` and the
+/// standard streams.
 pub(crate) fn unshare_descriptors(keep: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = keep
         .iter()
@@ -98,15 +101,15 @@ pub(crate) fn unshare_descriptors(keep: &[BorrowedFd<'_>]) {
     let last = kept.last().copied().unwrap_or(2);
 
     // Close the tail first: with this flag, the kernel only copies the descriptors below it.
-    if !close(last + 1, u32::MAX, libc::CLOSE_RANGE_UNSHARE) {
+    if !close_range(last + 1, u32::MAX, libc::CLOSE_RANGE_UNSHARE) {
         return;
     }
     for gap in kept.windows(2).filter(|pair| pair[0] + 1 < pair[1]) {
-        close(gap[0] + 1, gap[1] - 1, 0);
+        close_range(gap[0] + 1, gap[1] - 1, 0);
     }
 }
 
-fn close(first: u32, last: u32, flags: libc::c_uint) -> bool {
+fn close_range(first: u32, last: u32, flags: libc::c_uint) -> bool {
     // SAFETY: the call accesses no memory. The thread's table is unshared before anything is
     // closed, by this call's flag or an earlier one's, so descriptors owned by other threads stay
     // open for them.

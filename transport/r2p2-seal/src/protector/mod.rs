@@ -25,7 +25,6 @@ use crate::windows::Windows;
 pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 pub use counters::ProtectorCounters;
 
-/// Slots in the [`Attempts`] table.
 const SERVER_ATTEMPTS: usize = 1024;
 const CLIENT_ATTEMPTS: usize = 32;
 
@@ -52,17 +51,16 @@ pub struct PacketProtector {
     tokens: Vec<[u64; 2]>,
     /// Requests to resend if they're challenged.
     recent: VecDeque<Recent>,
-    /// Time of the last challenge or the first request, soon after which more challenges are
-    /// likely.
+    /// When we were last challenged, or else sent our first request. More challenges are likely
+    /// soon afterwards.
     unsure_since: Option<WallTime>,
-    /// Caches the [`receiver`] hash. One entry suffices for a follower, which only addresses its
-    /// leader.
+    /// A one-entry cache of the [`receiver`] hash, which suffices for a follower because it only
+    /// addresses its leader.
     last_receiver: HashedAddress,
     control: VecDeque<Control>,
     counters: ProtectorCounters,
 }
 
-/// A node's last announcement to its gateway or router.
 #[derive(Debug)]
 struct Announced {
     /// `None` if it had several recipients.
@@ -115,26 +113,29 @@ impl Socket {
 impl PacketProtector {
     /// Creates a protector.
     pub fn new(config: ProtectorConfig) -> Self {
+        // Everything random in the protector is derived from the seed.
         let seed = &config.seed;
-        let random = |label: &str| u64::from_be_bytes(seed.expand(&[b"salt ", label.as_bytes()]));
-        let hash: [u8; 32] = seed.expand(&[b"hash"]);
-        let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| hash[at * 8 + i]));
-        let hash = RandomState::with_seeds(word(0), word(1), word(2), word(3));
+        let salt_seed =
+            |label: &str| u64::from_be_bytes(seed.expand(&[b"salt ", label.as_bytes()]));
+        let hash_seed: [u8; 32] = seed.expand(&[b"hash"]);
+        let word =
+            |index: usize| u64::from_be_bytes(std::array::from_fn(|i| hash_seed[index * 8 + i]));
+        let hasher = RandomState::with_seeds(word(0), word(1), word(2), word(3));
 
         let packets_max = config.salt_packets_max;
         let sealer = |key: Option<&Key>, label| {
-            key.map(|key| Sealer::new(key.clone(), random(label), packets_max))
+            key.map(|key| Sealer::new(key.clone(), salt_seed(label), packets_max))
         };
-        let clients = |(purpose, sources)| {
+        let client_sealer = |(purpose, sources)| {
             ClientSealer::new(
                 purpose,
                 sources,
-                random("clients"),
+                salt_seed("clients"),
                 packets_max,
-                hash.clone(),
+                hasher.clone(),
             )
         };
-        let attempts = if config.sockets.is_empty() {
+        let attempt_slots = if config.sockets.is_empty() {
             CLIENT_ATTEMPTS
         } else {
             SERVER_ATTEMPTS
@@ -159,10 +160,10 @@ impl PacketProtector {
             announced: None,
             requests: sealer(config.requests.as_ref(), "requests"),
             answers: sealer(config.answers.as_ref(), "answers"),
-            clients: config.clients.clone().map(clients),
+            clients: config.clients.clone().map(client_sealer),
             issuer: config.addresses.as_ref().map(Tokens::new),
-            windows: Windows::new(hash.clone(), config.started, config.window_max),
-            attempts: Attempts::new(hash, attempts),
+            windows: Windows::new(hasher.clone(), config.started, config.window_max),
+            attempts: Attempts::new(hasher, attempt_slots),
             challenges: Challenges::new(seed),
             tokens: Vec::new(),
             recent: VecDeque::new(),
@@ -177,18 +178,18 @@ impl PacketProtector {
     /// Sets the addresses at which peers reach a socket. The first is its source address.
     pub fn set_addresses(&mut self, socket: usize, addresses: impl AsRef<[Address]>) {
         let new = Socket::new(addresses.as_ref());
-        let Some(known) = self.sockets.get_mut(socket) else {
+        let Some(current) = self.sockets.get_mut(socket) else {
             return;
         };
 
-        if known.receivers != new.receivers {
+        if current.receivers != new.receivers {
             // Other members have bound the current salt to the old source address.
             for sealer in self.messages.iter_mut().chain(&mut self.aggregation) {
                 sealer.retire_salt();
             }
         }
-        *known = Socket {
-            audience: known.audience,
+        *current = Socket {
+            audience: current.audience,
             ..new
         };
     }
@@ -234,6 +235,7 @@ impl PacketProtector {
         self.announced.as_ref()?.to
     }
 
+    /// Returns this client's address token for `socket` and `peer`'s address family.
     #[inline(always)]
     fn token(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
@@ -243,9 +245,7 @@ impl PacketProtector {
     }
 }
 
-/// Body of a client's initial request for the member list.
 const MEMBERS: &[u8] = b"members";
-/// Requests kept for resending after a challenge.
 const RECENT_MAX: usize = 64;
 /// Replaces `RECENT_MAX` while challenges are likely. Sessionless clients don't retransmit, so they
 /// would otherwise lose most of their first burst.
@@ -260,7 +260,6 @@ struct Recent {
     socket: usize,
     to: Address,
     packet: Bytes,
-    /// Times it has been resent after a challenge.
     retransmission: u8,
 }
 
@@ -282,26 +281,27 @@ impl PacketProtector {
     /// Adjacent datagrams that share a payload are sealed once, so that the kernel can still batch
     /// them.
     pub fn seal_all<D: Outbound>(&mut self, batch: Batch, datagrams: &mut Vec<D>) {
-        let mut first = 0;
-        while let Some(one) = datagrams.get(first) {
-            let (socket, to) = one.route();
-            let packet = one.packet();
-            let copies = datagrams[first + 1..]
+        let mut start = 0;
+        while let Some(datagram) = datagrams.get(start) {
+            let (socket, to) = datagram.route();
+            let packet = datagram.packet();
+            let copies = datagrams[start + 1..]
                 .iter()
                 .take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..]))
                 .count();
-            let end = first + 1 + copies;
+            let end = start + 1 + copies;
 
-            let Some(sealed) = self.seal(batch, socket, to, packet, copies > 0) else {
-                datagrams.drain(first..end);
+            let is_shared = copies > 0;
+            let Some(sealed) = self.seal(batch, socket, to, packet, is_shared) else {
+                datagrams.drain(start..end);
                 continue;
             };
 
-            for other in &mut datagrams[first + 1..end] {
-                other.set_sealed(sealed.clone());
+            for copy in &mut datagrams[start + 1..end] {
+                copy.set_sealed(sealed.clone());
             }
-            datagrams[first].set_sealed(sealed);
-            first = end;
+            datagrams[start].set_sealed(sealed);
+            start = end;
         }
     }
 
@@ -317,30 +317,32 @@ impl PacketProtector {
         packet: &Bytes,
         shared: bool,
     ) -> Option<Bytes> {
-        let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
+        let has_type =
+            |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key(packet) {
-            Some((at, KEY_LEN)) => self.seal_reply(batch, to, packet, at),
+            // A plain *key* extension names the client that a reply is for.
+            Some((key_at, KEY_LEN)) => self.seal_reply(batch, to, packet, key_at),
             // Already sealed, as when a gateway forwards it.
             Some(_) => return Some(packet.clone()),
-            None if is(MessageType::RaftMessage) => {
+            None if has_type(MessageType::RaftMessage) => {
                 self.seal_message(batch, socket, to, packet, shared)
             }
-            None if is(MessageType::Request) && self.requests.is_some() => {
+            None if has_type(MessageType::Request) && self.requests.is_some() => {
                 self.seal_request(batch, socket, to, packet, shared, 0)
             }
-            None if is(MessageType::Feedback) && is_announcement(packet) => {
+            None if has_type(MessageType::Feedback) && is_announcement(packet) => {
                 self.announced = Some(Announced {
                     to: if shared { None } else { Some(to) },
                     packet: packet.clone(),
                 });
                 self.seal_announcement(batch)
             }
-            None if is(MessageType::Feedback) => self
+            None if has_type(MessageType::Feedback) => self
                 .feedback
                 .as_mut()
                 .and_then(|sealer| sealer.seal(batch, packet, Options::default())),
             None => match &mut self.answers {
-                Some(sealer) if is(MessageType::Response) => {
+                Some(sealer) if has_type(MessageType::Response) => {
                     sealer.seal(batch, packet, Options::default())
                 }
                 _ if self.config.permits_plain => return Some(packet.clone()),
@@ -369,19 +371,23 @@ impl PacketProtector {
         packet: &[u8],
         key_at: usize,
     ) -> Option<Bytes> {
-        let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
+        let key_number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
         let token = self
             .issuer
             .as_mut()
-            .map_or(0, |issuer| issuer.issue(batch.now, number, to));
+            .map_or(0, |issuer| issuer.issue(batch.now, key_number, to));
         let options = Options {
             token,
             key_at: Some(key_at),
             ..Options::default()
         };
-        self.clients.as_mut()?.seal(batch, number, packet, options)
+        self.clients
+            .as_mut()?
+            .seal(batch, key_number, packet, options)
     }
 
+    /// Seals a Raft message, with the aggregator's key if its rules say so. The token field carries
+    /// our source address, so that receivers can detect copies sent from elsewhere.
     fn seal_message(
         &mut self,
         batch: Batch,
@@ -409,6 +415,7 @@ impl PacketProtector {
         sealer.as_mut()?.seal(batch, packet, options)
     }
 
+    /// Seals a request, and keeps it for resending in case it's challenged.
     fn seal_request(
         &mut self,
         batch: Batch,
@@ -420,6 +427,8 @@ impl PacketProtector {
     ) -> Option<Bytes> {
         let token = *self.token(socket, to);
         let options = self.addressed(to, shared);
+        // Without a token, a request for the member list must be padded to stay within the
+        // amplification limit.
         let pad = token == 0
             && options.receiver != 0
             && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
@@ -432,8 +441,9 @@ impl PacketProtector {
         let sealer = self.requests.as_mut()?;
         let sealed = sealer.seal(batch, packet, options)?;
 
-        let unsure_since = *self.unsure_since.get_or_insert(batch.now);
-        let recent_max = if batch.now.abs_diff(unsure_since) < RETRANSMITTABLE_FOR {
+        let last_challenged_at = *self.unsure_since.get_or_insert(batch.now);
+        let are_challenges_likely = batch.now.abs_diff(last_challenged_at) < RETRANSMITTABLE_FOR;
+        let recent_max = if are_challenges_likely {
             RECENT_BURST_MAX
         } else {
             RECENT_MAX
@@ -441,6 +451,7 @@ impl PacketProtector {
         while self.recent.len() >= recent_max {
             self.recent.pop_front();
         }
+
         let sealed_as = sealer.last();
         let packet = packet.clone();
         self.recent.push_back(Recent {
@@ -454,7 +465,8 @@ impl PacketProtector {
         Some(sealed)
     }
 
-    /// Binds the packet to `to`, unless it has several receivers or may be forwarded.
+    /// Returns options that bind a packet to the receiver `to`, unless it has several receivers or
+    /// may be forwarded.
     fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options {
@@ -475,8 +487,8 @@ impl PacketProtector {
     }
 }
 
-/// Whether a FEEDBACK does more than report answered requests. Only a node's network thread sends
-/// those.
+/// Whether a FEEDBACK is an announcement, meaning that it does more than report answered requests.
+/// Only a node's network thread sends announcements.
 fn is_announcement(packet: &[u8]) -> bool {
     let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
     !matches!(
@@ -537,6 +549,8 @@ impl PacketProtector {
             return None;
         }
 
+        // The aggregation key is only valid for certain messages. A client without a validated
+        // address may only ask for the members, or send an unpadded request without a body.
         let is_permitted = match (name.purpose, &self.config.aggregation) {
             (Purpose::Aggregation, rules) => rules
                 .as_ref()
@@ -544,7 +558,7 @@ impl PacketProtector {
             _ => {
                 is_address_validated
                     || body == MEMBERS
-                    || body.is_empty() && sealed.header_len < HEADER_LEN_MAX
+                    || (body.is_empty() && sealed.header_len < HEADER_LEN_MAX)
             }
         };
         if guard!("seal-message-beyond-key", !is_permitted) {
@@ -560,7 +574,8 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Runs the checks that need no key.
+    /// Runs the checks that need no key: the packet's origin, expiry, receiver and purpose. Returns
+    /// `None` if it must be ignored.
     fn screen(
         &mut self,
         arrival: Arrival,
@@ -573,7 +588,7 @@ impl PacketProtector {
             // aggregator.
             let has_aggregation = self.aggregation.is_some();
             let is_ignored = match self.sealer_towards(name.purpose) {
-                Some(own) => own.last().0 == seal.salt(),
+                Some(sealer) => sealer.last().0 == seal.salt(),
                 None => has_aggregation,
             };
             if is_ignored {
@@ -594,13 +609,14 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_other_receiver);
         }
 
-        // Otherwise the holder of a shared secret could derive a key that impersonates a client.
-        let is_personal = matches!(
+        // Only client purposes may name a client. Otherwise the holder of a shared secret could
+        // derive a key that impersonates one.
+        let is_client_purpose = matches!(
             name.purpose,
             Purpose::Request | Purpose::Reply | Purpose::Refusal
         );
-        if is_personal != name.client.is_some()
-            || !seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind)
+        if is_client_purpose != name.client.is_some()
+            || (!seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind))
         {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
@@ -614,13 +630,13 @@ impl PacketProtector {
         sealed: &Sealed,
     ) -> bool {
         // Network roles only answer status requests, and leave client requests to the nodes.
-        let answered = if self.answers.is_some() {
+        let served_purpose = if self.answers.is_some() {
             Purpose::Roles
         } else {
             Purpose::Request
         };
         let needs_token =
-            sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
+            sealed.kind == MessageType::Request as u8 && sealed.name.purpose == served_purpose;
         if !needs_token {
             return true;
         }
@@ -643,19 +659,22 @@ impl PacketProtector {
     ) -> Option<Range<usize>> {
         let seal = &sealed.seal;
         let from = arrival.from;
-        let Some(known) = self.windows.get_mut(&seal.salt_id()) else {
+        let Some(stream) = self.windows.get_mut(&seal.salt_id()) else {
             return self.authenticate_unproved(arrival, sealed, may_answer, packet);
         };
 
-        let is_message = matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
-        if is_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
-            if known.source.is_none()
+        // A member message that names no receiver is bound to its source address instead. Learn
+        // that address from the first seal that confirms it.
+        let is_member_message =
+            matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
+        if is_member_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
+            if stream.source.is_none()
                 && seal.token() == fingerprint(from)
-                && sealed.passes(known.gate)
+                && sealed.passes(stream.gate)
             {
-                known.source = Some(from);
+                stream.source = Some(from);
             }
-            if known.source.is_some_and(|source| source != from) {
+            if stream.source.is_some_and(|source| source != from) {
                 guard!("seal-copy-from-other-source");
                 return refuse(&mut self.counters.packets_refused_copies);
             }
@@ -665,20 +684,22 @@ impl PacketProtector {
         // Challenging again makes the client resend it.
         let is_overtaken = guard!(
             "seal-forwarded-before-proof",
-            sealed.forwarded.is_some() && seal.number() < known.proved_at
+            sealed.forwarded.is_some() && seal.number() < stream.proved_at
         );
-        if !is_overtaken && !known.window.is_new(seal.number().into()) {
+        if !is_overtaken && !stream.window.is_new(seal.number().into()) {
             guard!("seal-replay");
             return refuse(&mut self.counters.packets_refused_copies);
         }
 
         if !may_answer || is_overtaken {
-            return self.authenticate_unproved(arrival, sealed, false, packet);
+            let may_answer = false;
+            return self.authenticate_unproved(arrival, sealed, may_answer, packet);
         }
 
-        let opened = match &known.traffic {
+        // A gateway or router has no traffic key, so it only checks the gate tag.
+        let opened = match &stream.traffic {
             Some(traffic) => sealed.open(traffic, packet),
-            None if sealed.passes(known.gate) => Some(0..packet.len()),
+            None if sealed.passes(stream.gate) => Some(0..packet.len()),
             None => None,
         };
         let Some(range) = opened else {
@@ -686,16 +707,16 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_forged);
         };
 
-        known.window.insert(seal.number().into());
+        stream.window.insert(seal.number().into());
         verify!(
-            !known.window.is_new(seal.number().into()),
+            !stream.window.is_new(seal.number().into()),
             "an accepted number is used up"
         );
         Some(range)
     }
 
-    /// Slow path for unknown salts, unvalidated addresses, and forwarded requests overtaken by
-    /// their client's proof.
+    /// Slow path of [`Self::authenticate`], for unknown salts, unvalidated addresses, and forwarded
+    /// requests overtaken by their client's proof.
     #[cold]
     fn authenticate_unproved(
         &mut self,
@@ -730,28 +751,32 @@ impl PacketProtector {
         }
 
         let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
-        let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
+        let may_be_replay = demands_proof && !self.windows.is_fresh(now, seal.salt());
         if !may_answer
             || guard!(
                 "seal-unproved-salt",
-                is_doubtful && !seal.has(CHALLENGE | PROOF)
+                may_be_replay && !seal.has(CHALLENGE | PROOF)
             )
         {
             return self.refuse_unproved(arrival, sealed, may_answer);
         }
 
-        let id = seal.salt_id();
-        let key = self.attempts.key(seal.salt_id());
-        if key.as_ref().is_none_or(|(salt, _)| *salt != id) {
-            *key = rule
+        // Cache the derived key, so that replays can't make us derive it over and over.
+        let salt_id = seal.salt_id();
+        let cached_key = self.attempts.key(seal.salt_id());
+        if cached_key
+            .as_ref()
+            .is_none_or(|(cached_id, _)| *cached_id != salt_id)
+        {
+            *cached_key = rule
                 .root(*name)
-                .map(|root| (id, Traffic::new(&root, seal.salt())));
-            if key.is_some() {
+                .map(|root| (salt_id, Traffic::new(&root, seal.salt())));
+            if cached_key.is_some() {
                 self.counters.keys_derived += 1;
             }
         }
 
-        let opened = match key {
+        let opened = match cached_key {
             Some((_, traffic)) => sealed.open(traffic, packet),
             None => Some(0..packet.len()),
         };
@@ -759,11 +784,11 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_forged);
         };
 
-        // A challenge from an unproved sender is answered but opens no window. A proof opens one
-        // that excludes everything sealed before it.
-        if !is_doubtful || seal.has(PROOF) {
-            let keys = || (gate, key.take().map(|(_, traffic)| traffic));
-            if self.windows.insert(now, sealed, keys, is_doubtful) {
+        // A challenge from an unproved sender is answered, but gets no replay window. A proof gets
+        // a window that excludes everything sealed before it.
+        if !may_be_replay || seal.has(PROOF) {
+            let take_keys = || (gate, cached_key.take().map(|(_, traffic)| traffic));
+            if self.windows.insert(now, sealed, take_keys, may_be_replay) {
                 return Some(range);
             }
             if demands_proof {
@@ -784,25 +809,29 @@ impl PacketProtector {
         sealed: &Sealed,
         may_answer: bool,
     ) -> Option<Range<usize>> {
-        // Track these separately, so that seals forged by a gateway can't make the client's own
-        // look like duplicates.
-        let is_forwarder = self
+        // Track packets by how they arrived, so that seals forged by a gateway can't make the
+        // client's own look like duplicates.
+        let is_from_forwarder = self
             .forwarder()
-            .is_some_and(|at| at.ip() == arrival.from.ip());
-        let source = (
-            is_forwarder,
-            sealed.seal.token() == fingerprint(arrival.from),
+            .is_some_and(|forwarder| forwarder.ip() == arrival.from.ip());
+        let is_from_sealed_source = sealed.seal.token() == fingerprint(arrival.from);
+        let is_direct_and_answerable = may_answer && sealed.forwarded.is_none();
+        let context = (
+            is_direct_and_answerable,
+            (is_from_forwarder, is_from_sealed_source),
         );
-        let circumstances = (may_answer && sealed.forwarded.is_none(), source);
-        let Some(attempt) = self.attempts.record(sealed, circumstances) else {
+        let Some(attempt) = self.attempts.record(sealed, context) else {
             return refuse(&mut self.counters.packets_refused_copies);
         };
 
+        // Every process at our address may send a challenge, and together they must stay within the
+        // amplification limit.
         let audience = self
             .sockets
             .get(arrival.socket)
             .map_or(1, |socket| socket.audience);
-        if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
+        let price = (audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX);
+        if attempt.affords(price)
             && sealed
                 .forwarded
                 .is_none_or(|client| self.attempts.may_challenge(arrival.now, client.ip()))
@@ -819,11 +848,14 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else {
         return false;
     };
-    let is_short = match header.extensions.session {
-        _ if header.extensions.admin => {
-            sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0
-        }
-        session => session.is_some_and(|session| session.client == 0),
+    let is_short = if header.extensions.admin {
+        // A request for the members must be padded, and addressed to a single node.
+        sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0
+    } else {
+        header
+            .extensions
+            .session
+            .is_some_and(|session| session.client == 0)
     };
     is_short && header.first && header.last && sealed.seal.token() == 0
 }
@@ -831,16 +863,15 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
 /// Whether this is a request from the C implementation, possibly forwarded.
 fn is_plain_request(packet: &[u8]) -> bool {
     let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
-    let is_plain = packet
+    let has_plain_header = packet
         .get(1)
         .is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
-    is_plain
+    has_plain_header
         && packet
             .get(2)
             .is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }
 
-/// Capacity of the control queue.
 const CONTROL_MAX: usize = 1024;
 /// Lifetime of a challenge value. Proofs may also echo the previous one.
 const PERIOD: WallTime = 10 * SECOND;
@@ -863,7 +894,6 @@ const HEADER: [u8; HEADER_LEN] = [
 /// time.
 const CHALLENGE_LEN: usize = HEADER_LEN + SEAL_LEN + Salt::LEN + 4 + 8 + 8;
 
-/// A queued packet of the protector's own, not yet sealed.
 #[derive(Debug)]
 struct Control {
     socket: usize,
@@ -873,7 +903,6 @@ struct Control {
 
 #[derive(Debug)]
 enum Message {
-    /// Challenges the sender of a refused packet.
     Challenge(KeyName, Seal),
     /// The challenger's purpose, and the value to echo.
     Proof(Purpose, u64),
@@ -910,6 +939,7 @@ impl Challenges {
         }
     }
 
+    /// Returns the value that the owner of `salt` must echo during the current period.
     fn value(&self, now: WallTime, salt: Salt) -> u64 {
         let mut bytes = [0; 16 + Salt::LEN];
         bytes[..8].copy_from_slice(&(now / PERIOD).to_be_bytes());
@@ -918,6 +948,7 @@ impl Challenges {
         self.key.tag(&bytes)
     }
 
+    /// Whether `seal` echoes the challenge value of this period or the previous one.
     fn is_proof(&self, now: WallTime, seal: &Seal) -> bool {
         // A salt from the future would look fresh after a restart.
         !seal.salt().is_from_the_future(now)
@@ -973,18 +1004,19 @@ impl PacketProtector {
         );
     }
 
+    /// Seals a challenge to the sender of the `refused` seal, whose key is `name`.
     fn seal_challenge(
         &mut self,
         batch: Batch,
         to: Address,
         name: KeyName,
-        about: &Seal,
+        refused: &Seal,
     ) -> Option<Bytes> {
-        let number = about.number();
-        let value = self.challenges.value(batch.now, about.salt());
+        let number = refused.number();
+        let value = self.challenges.value(batch.now, refused.salt());
         let packet = [
             &HEADER[..],
-            &about.salt().0,
+            &refused.salt().0,
             &number.to_be_bytes(),
             &value.to_be_bytes(),
             &batch.now.to_be_bytes(),
@@ -1013,13 +1045,15 @@ impl PacketProtector {
         sealed
     }
 
-    /// Queues a proof, and resends the refused request or announcement. No-op for proofs, whose
-    /// `body` is empty.
+    /// Answers a challenge by queueing a proof, and resending the refused request or announcement.
+    /// Does nothing for a proof, whose `body` is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let Arrival { socket, from, .. } = arrival;
         let purpose = sealed.name.purpose;
         // Our response is larger than the challenge, so don't let it be reflected at a victim.
-        if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
+        if purpose == Purpose::Announcement
+            && self.forwarder().is_some_and(|forwarder| forwarder != from)
+        {
             return None;
         }
 
@@ -1027,7 +1061,7 @@ impl PacketProtector {
         let salt = Salt(*salt);
         let number = rest.try_get_u32().ok()?;
         let value = rest.try_get_u64().ok()?;
-        let theirs = rest.try_get_u64().ok()?;
+        let challenger_time = rest.try_get_u64().ok()?;
 
         let refused = self
             .recent
@@ -1036,7 +1070,7 @@ impl PacketProtector {
             .cloned();
         let sealer = self.sealer_towards(purpose)?;
         if sealer.last().0 == salt {
-            sealer.compare_clock(theirs);
+            sealer.compare_clock(challenger_time);
             self.counters.challenges_answered += 1;
             self.push_control(socket, from, Message::Proof(purpose, value));
             if purpose == Purpose::Announcement {
@@ -1059,6 +1093,8 @@ impl PacketProtector {
             return None;
         }
 
+        // A refusal comes from the gateway or router, so resend to that only if the request went
+        // there.
         let to = if purpose == Purpose::Refusal {
             self.config.frontend.filter(|to| *to == refused.to)?
         } else {
@@ -1072,6 +1108,8 @@ impl PacketProtector {
         Some(())
     }
 
+    /// Queues a control packet on the socket that answers for `socket`, or drops it if the queue is
+    /// full.
     fn push_control(&mut self, socket: usize, to: Address, message: Message) {
         if self.control.len() >= CONTROL_MAX {
             self.counters.control_dropped_full += 1;

@@ -46,7 +46,6 @@ pub struct ReceiveBatch {
     used: usize,
     datagrams: Vec<Slot>,
     lent: Vec<Box<dyn Buffer>>,
-    /// Clock readings from the last socket read, if the datapath took any.
     read_at: Option<ReadTime>,
 }
 
@@ -106,7 +105,6 @@ impl ReceiveBatch {
         self.read_at.map(|time| time.now)
     }
 
-    /// Like [`Self::read_at`], in µs since the Unix epoch.
     pub(crate) fn read_at_unix_micros(&self) -> Option<u64> {
         self.read_at.map(|time| time.unix_micros)
     }
@@ -180,14 +178,15 @@ impl ReceiveBatch {
         self.record(socket, from, arrived, start..self.used);
     }
 
-    /// Calls `open` on each datagram from index `first` on. It may modify the bytes, and returns
-    /// the range to keep, or `None` to drop the datagram.
+    /// Calls `open` on each datagram from index `first` on. The callback may modify the bytes, and
+    /// returns the range to keep, or `None` to drop the datagram.
     #[doc(hidden)]
     pub fn filter(
         &mut self,
         first: usize,
         mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
     ) {
+        // Move the kept datagrams to the front, in order.
         let mut kept = first;
         for position in first..self.datagrams.len() {
             let slot = self.datagrams[position];
@@ -220,10 +219,10 @@ impl ReceiveBatch {
     /// Returns the arena's unused tail, grown to at least `bytes`.
     #[inline]
     pub(crate) fn spare(&mut self, bytes: usize) -> &mut [u8] {
-        let wanted = self.used + bytes;
-        if self.arena.len() < wanted {
+        let required_len = self.used + bytes;
+        if self.arena.len() < required_len {
             // Not `resize`, which would touch every page and make it resident.
-            let mut arena = vec![0; wanted.max(self.arena.len() * 2)];
+            let mut arena = vec![0; required_len.max(self.arena.len() * 2)];
             arena[..self.used].copy_from_slice(&self.arena[..self.used]);
             self.arena = arena;
         }
@@ -240,29 +239,28 @@ impl ReceiveBatch {
             "free memory starts after the last datagram"
         );
 
-        let at = if len <= COMPACT_MAX { self.used } else { start };
-        if at != start {
-            self.arena.copy_within(start..start + len, at);
+        let destination = if len <= COMPACT_MAX { self.used } else { start };
+        if destination != start {
+            self.arena.copy_within(start..start + len, destination);
         }
-        self.used = at + len;
-        at
+        self.used = destination + len;
+        destination
     }
 
-    /// Adds a datagram that is already in the arena, at `place`.
     pub(crate) fn record(
         &mut self,
         socket: SocketId,
         from: Address,
         arrived: Option<Instant>,
-        place: Range<usize>,
+        arena_range: Range<usize>,
     ) {
         self.datagrams.push(Slot {
             socket,
             from,
             arrived,
             lent: None,
-            start: place.start,
-            len: place.len(),
+            start: arena_range.start,
+            len: arena_range.len(),
         });
     }
 }

@@ -22,7 +22,6 @@ pub(super) struct Alarm {
     busy_waits: u32,
 }
 
-/// How a wait's deadline is enforced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Limit {
     Timeout,
@@ -33,23 +32,27 @@ pub(super) enum Limit {
 }
 
 impl Alarm {
-    /// `deadline` must be after `now`.
+    /// Decides how to enforce the `deadline` of a wait that starts `now`. The deadline must be in
+    /// the future.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> Limit {
-        let is_soon = now.since(self.last_wait) <= BUSY_GAP;
+        let is_busy = now.since(self.last_wait) <= BUSY_GAP;
         self.last_wait = now;
-        self.busy_waits = if is_soon {
+        self.busy_waits = if is_busy {
             self.busy_waits.saturating_add(1)
         } else {
             0
         };
 
         // Moving an alarm that's about to fire is cheaper than a spurious wake-up.
-        let is_imminent = self
+        let fires_too_soon = self
             .fires_at
-            .is_some_and(|at| at <= now + BUSY_GAP && at < deadline);
-        if !is_imminent && self.fires_at.is_some_and(|at| at <= deadline) {
+            .is_some_and(|fires_at| fires_at <= now + BUSY_GAP && fires_at < deadline);
+        let fires_by_deadline = self.fires_at.is_some_and(|fires_at| fires_at <= deadline);
+        let is_deadline_distant = deadline > now + BUSY_GAP;
+
+        if fires_by_deadline && !fires_too_soon {
             Limit::OldAlarm
-        } else if deadline > now + BUSY_GAP && (is_imminent || self.busy_waits >= BUSY_WAITS) {
+        } else if is_deadline_distant && (fires_too_soon || self.busy_waits >= BUSY_WAITS) {
             self.fires_at = Some(deadline);
             Limit::NewAlarm
         } else {

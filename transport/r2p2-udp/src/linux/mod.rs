@@ -75,9 +75,6 @@ impl Linux {
     ///
     /// Waits spin for an adaptive time before blocking, except on a single core. With a spin time
     /// of [`Duration::MAX`] they never block, which suits dedicated cores.
-    ///
-    /// # Errors
-    /// Fails if a system call fails or is forbidden.
     pub fn open(setup: Setup) -> Result<Self, SetupError> {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));
@@ -94,6 +91,7 @@ impl Linux {
         let sleeper = Sleeper::new().map_err(SetupError::system("create an eventfd"))?;
         let poller = Poller::new(sockets.iter().map(LinuxSocket::fd).chain([sleeper.fd()]))
             .map_err(SetupError::system("add the sockets to an epoll instance"))?;
+        // On a single core, spinning would only delay the threads that we're waiting for.
         let spin = if spin < Duration::MAX && is_on_one_core() {
             Duration::ZERO
         } else {
@@ -115,9 +113,6 @@ impl Linux {
     }
 
     /// Makes waits return [`Wake::Readable`] while `fd` is readable. It must stay open.
-    ///
-    /// # Errors
-    /// Fails if epoll rejects the descriptor.
     pub fn watch(&mut self, fd: BorrowedFd<'_>) -> io::Result<Watched> {
         self.poller.add(fd).map(Watched)
     }
@@ -130,9 +125,6 @@ impl Linux {
 
     /// Like [`Datapath::wait`], but calls `peek` with the current time before each spin so that it
     /// can check the caller's own queues.
-    ///
-    /// # Errors
-    /// Fails if polling the sockets does.
     #[inline]
     pub fn wait_with(
         &mut self,
@@ -147,20 +139,22 @@ impl Linux {
         );
         let wake = self.wait_until(start, deadline, peek)?;
         if !self.spin.is_paused() {
-            self.spin
-                .learn(self.clock.now().since(start), wake != Wake::Deadline);
+            let waited = self.clock.now().since(start);
+            let got_event = wake != Wake::Deadline;
+            self.spin.learn(waited, got_event);
         }
         Ok(wake)
     }
 
+    /// Spins until there is an event or the spin time is up, and then blocks until `deadline`.
     fn wait_until(
         &mut self,
         start: Instant,
         deadline: Option<Instant>,
         mut peek: impl FnMut(Instant) -> Peek,
     ) -> io::Result<Wake> {
-        let spin_end =
-            (start + self.spin.begin(start)).min(deadline.unwrap_or(Instant::FAR_FUTURE));
+        let spin_time = self.spin.begin(start);
+        let spin_end = (start + spin_time).min(deadline.unwrap_or(Instant::FAR_FUTURE));
         let mut now = start;
         loop {
             let peeked = peek(now);
@@ -211,10 +205,12 @@ impl Linux {
         }
     }
 
-    /// Classifies a wait that found an event.
+    /// Marks the thread as awake after a poll found an event, and returns whether the waker or a
+    /// socket caused it.
     fn awake(&self) -> Wake {
-        let event = self.poller.readable(self.sockets.all().len());
-        if self.sleeper.awake(event) {
+        let waker_index = self.sockets.all().len();
+        let is_waker_readable = self.poller.readable(waker_index);
+        if self.sleeper.awake(is_waker_readable) {
             Wake::Woken
         } else {
             Wake::Readable
@@ -232,14 +228,14 @@ impl Datapath for Linux {
         let socket = &self.sockets.all()[id.0];
         let counters = socket.plain().counters();
         let datagram_max = socket.plain().datagram_max();
-        let mut taken = 0;
+        let mut consumed = 0;
         let mut errors = 0;
 
-        while taken < budget {
-            let count = (budget - taken).min(self.buffer_counts[id.0]);
+        while consumed < budget {
+            let offered = (budget - consumed).min(self.buffer_counts[id.0]);
             let start = batch.used();
-            let buffers = batch.spare(count * sys::BUFFER_LEN);
-            if let Err(error) = sys::receive(socket.fd(), buffers, count, &mut self.metas) {
+            let buffers = batch.spare(offered * sys::BUFFER_LEN);
+            if let Err(error) = sys::receive(socket.fd(), buffers, offered, &mut self.metas) {
                 match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
                     Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT | libc::EINVAL) => {
@@ -268,7 +264,7 @@ impl Datapath for Linux {
 
             let mut received = 0;
             let mut bytes = 0;
-            let mut truncated = 0;
+            let mut too_long = 0;
             for (i, meta) in self.metas.iter().enumerate() {
                 let sys::BufferMeta {
                     from,
@@ -278,23 +274,24 @@ impl Datapath for Linux {
                 } = *meta;
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
-                    taken += 1;
+                    consumed += 1;
                     continue;
                 };
                 if segment.is_none() && len > datagram_max {
                     // Drop it before it claims arena space, or a flood of oversized datagrams could
                     // use a lot of memory.
-                    taken += 1;
-                    truncated += 1;
+                    consumed += 1;
+                    too_long += 1;
                     continue;
                 }
 
-                let arrived = arrived.and_then(|at| monotonic(at, time, self.drained_at[id.0]));
-                let kept = batch.keep(start + i * sys::BUFFER_LEN, len);
+                let arrived =
+                    arrived.and_then(|timestamp| monotonic(timestamp, time, self.drained_at[id.0]));
+                let offset = batch.keep(start + i * sys::BUFFER_LEN, len);
                 for datagram in segments(len, segment) {
-                    taken += 1;
+                    consumed += 1;
                     if datagram.len() > datagram_max {
-                        truncated += 1;
+                        too_long += 1;
                         continue;
                     }
                     received += 1;
@@ -303,7 +300,7 @@ impl Datapath for Linux {
                         id,
                         from,
                         arrived,
-                        kept + datagram.start..kept + datagram.end,
+                        offset + datagram.start..offset + datagram.end,
                     );
                 }
             }
@@ -311,21 +308,21 @@ impl Datapath for Linux {
             counters.received_datagrams.add(received);
             counters.received_bytes.add(bytes);
             counters.received_buffers.add(self.metas.len());
-            counters.datagrams_dropped_too_long.add(truncated);
+            counters.datagrams_dropped_too_long.add(too_long);
 
-            // Preparing buffers has a cost, but we need a spare one to see that the socket is
-            // drained, so the count doubles quickly and decays slowly.
+            // Preparing buffers has a cost, but only an unused one shows that the socket is
+            // drained. So offer twice as many as were filled, and shrink by at most one per call.
             let buffer_count = &mut self.buffer_counts[id.0];
             *buffer_count = (2 * self.metas.len())
                 .max(*buffer_count - 1)
                 .clamp(2, sys::RECEIVE_MAX);
 
-            if self.metas.len() < count {
+            if self.metas.len() < offered {
                 self.drained_at[id.0] = time.now;
                 break;
             }
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
@@ -379,27 +376,28 @@ impl Datapath for Linux {
 
 /// Converts an arrival timestamp, in µs since the Unix epoch, to the monotonic clock.
 ///
-/// Returns `None` if it's long before `drained_at`, which means that the wall clock jumped or
-/// differs from the kernel's.
+/// Returns `None` if the timestamp is long before the socket was last drained, which means that the
+/// wall clock jumped or differs from the kernel's.
 fn monotonic(arrived: u64, time: ReadTime, drained_at: Instant) -> Option<Instant> {
     let ReadTime { now, unix_micros } = time;
 
     // This runs for every datagram, and using `Duration` would triple its cost.
-    let waited = unix_micros.saturating_sub(arrived).saturating_mul(1000);
-    let wait_max = (now + TIMESTAMP_SLACK)
+    let age_nanos = unix_micros.saturating_sub(arrived).saturating_mul(1000);
+    let max_age_nanos = (now + TIMESTAMP_SLACK)
         .as_nanos()
         .saturating_sub(drained_at.min(now).as_nanos());
-    if waited > wait_max {
+    if age_nanos > max_age_nanos {
         return None;
     }
-    Some(Instant::from_nanos(now.as_nanos().saturating_sub(waited)))
+    Some(Instant::from_nanos(
+        now.as_nanos().saturating_sub(age_nanos),
+    ))
 }
 
 /// How far an arrival timestamp may precede the last read that drained its queue. The kernel stamps
 /// a datagram before queueing it, and the reader may be preempted before it reads the clock.
 pub const TIMESTAMP_SLACK: Duration = Duration::from_millis(20);
 
-/// On a single core, spinning would keep local senders from running.
 fn is_on_one_core() -> bool {
     std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1)
 }

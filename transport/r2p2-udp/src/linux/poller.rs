@@ -1,5 +1,3 @@
-//! Waiting on several descriptors.
-
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
@@ -11,7 +9,6 @@ use super::alarm::{Alarm, Limit};
 use super::sys;
 use crate::Clock;
 
-/// The timer's epoll token.
 const TIMER: u64 = u64::MAX;
 /// The kernel's default timer slack.
 const LATENESS_MAX: Duration = Duration::from_micros(50);
@@ -27,11 +24,9 @@ pub(super) struct Poller {
     /// Descriptors removed from the epoll set, whose readiness is unknown.
     ignored: Vec<bool>,
     alarm: Alarm,
-    /// The alarm's timerfd, created on first use.
     timer: Option<OwnedFd>,
 }
 
-/// Why a single epoll wait returned.
 #[derive(PartialEq, Eq)]
 enum Event {
     Readable,
@@ -77,12 +72,12 @@ impl Poller {
         }
 
         let epoll = self.epoll.as_fd();
-        let changed = if ignored {
+        let result = if ignored {
             sys::unwatch(epoll, fd)
         } else {
             sys::watch(epoll, fd, index as u64)
         };
-        match changed {
+        match result {
             Ok(()) => self.ignored[index] = ignored,
             Err(error) => {
                 tracing::debug!(socket = index, ignored, %error, "cannot update the epoll set")
@@ -90,7 +85,6 @@ impl Poller {
         }
     }
 
-    /// Returns whether any descriptor is readable, without blocking.
     pub(super) fn poll(&mut self) -> io::Result<bool> {
         Ok(self.wait_once(Some(Duration::ZERO))? == Event::Readable)
     }
@@ -145,6 +139,7 @@ impl Poller {
     fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Event> {
         let ready = sys::wait(self.epoll.as_fd(), &mut self.events, timeout)?;
 
+        // Ignored descriptors count as readable, because we can't tell.
         self.readable.copy_from_slice(&self.ignored);
         let mut is_readable = false;
         for event in &self.events[..ready] {
@@ -166,12 +161,11 @@ impl Poller {
         })
     }
 
-    /// `false` only if the last wait found the descriptor not ready.
+    /// Returns `false` only if the last wait found the descriptor not ready.
     pub(super) fn readable(&self, index: usize) -> bool {
         self.readable[index]
     }
 
-    /// Marks every descriptor as possibly readable.
     pub(super) fn forget(&mut self) {
         self.readable.fill(true);
     }

@@ -38,7 +38,7 @@ impl<'a> Run<'a> {
         let mut mask = self.mask;
         std::iter::from_fn(move || {
             let next = self.window.get(mask.trailing_zeros() as usize)?;
-            mask &= mask - 1;
+            mask &= mask - 1; // Clear the lowest set bit.
             Some(next)
         })
     }
@@ -51,15 +51,19 @@ impl<'a> Run<'a> {
         &self.window[self.mask.trailing_zeros() as usize]
     }
 
+    fn last(self) -> &'a Outgoing {
+        &self.window[self.mask.ilog2() as usize]
+    }
+
     fn can_append(self, next: &Outgoing) -> bool {
         let first = self.first();
         let len = next.packet.len();
         let segment = first.packet.len();
         first.to == next.to
-            && (1..=segment).contains(&len)
-            // A smaller datagram would have ended the run.
-            && self.window[self.mask.ilog2() as usize].packet.len() == segment
-            && segment * self.len() + len <= DATAGRAM_MAX
+        && (1..=segment).contains(&len)
+        // A smaller datagram would have ended the run.
+        && self.last().packet.len() == segment
+        && segment * self.len() + len <= DATAGRAM_MAX
     }
 }
 
@@ -87,23 +91,24 @@ impl<'a> Runs<'a> {
         self.len = 0;
 
         // The latest run per receiver hash. Collisions only result in more runs.
-        let mut latest = [u8::MAX; BUCKETS];
+        let mut latest_runs = [u8::MAX; BUCKETS];
         for (index, datagram) in self.window.iter().enumerate() {
-            if mask >> index & 1 == 0 {
+            let bit: Mask = 1 << index;
+            if mask & bit == 0 {
                 continue;
             }
 
-            let latest = &mut latest[bucket(datagram.to)];
-            let joins = self.get(usize::from(*latest)).is_some_and(|run| {
-                (run.mask | 1 << index) & alone == 0
+            let latest_run = &mut latest_runs[bucket(datagram.to)];
+            let can_join = self.get(usize::from(*latest_run)).is_some_and(|run| {
+                (run.mask | bit) & alone == 0
                     && run.first().packet.len() <= segment_max
                     && run.can_append(datagram)
             });
-            if joins {
-                self.runs[usize::from(*latest)] |= 1 << index;
+            if can_join {
+                self.runs[usize::from(*latest_run)] |= bit;
             } else {
-                *latest = self.len as u8;
-                self.runs[self.len] = 1 << index;
+                *latest_run = self.len as u8;
+                self.runs[self.len] = bit;
                 self.len += 1;
             }
         }
@@ -127,7 +132,9 @@ impl<'a> Runs<'a> {
 const BUCKETS: usize = 64;
 
 fn bucket(to: Address) -> usize {
-    let mixed = to.word().wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    let mixed = to.word().wrapping_mul(FIBONACCI_MULTIPLIER);
     (mixed >> (u64::BITS - BUCKETS.ilog2())) as usize
 }
 
@@ -138,9 +145,9 @@ pub(super) fn segments(
 ) -> impl Iterator<Item = Range<usize>> {
     // An empty buffer is one empty datagram.
     let segment = segment.map_or(len, NonZeroUsize::get);
-    let from = move |start: usize| start..len.min(start.saturating_add(segment));
-    std::iter::successors(Some(from(0)), move |last| {
-        (last.end < len).then(|| from(last.end))
+    let segment_at = move |start: usize| start..len.min(start.saturating_add(segment));
+    std::iter::successors(Some(segment_at(0)), move |last| {
+        (last.end < len).then(|| segment_at(last.end))
     })
 }
 

@@ -1,5 +1,3 @@
-//! The transmit path.
-
 use std::io;
 use std::net::IpAddr;
 
@@ -12,7 +10,6 @@ use crate::Clock;
 use crate::datapath::{Outgoing, Sender, SocketId, TransmitBatch};
 use crate::socket::TRANSMIT_WAIT;
 
-/// Shared between a datapath and its senders.
 #[derive(Debug)]
 pub(super) struct Sockets {
     all: Vec<LinuxSocket>,
@@ -60,7 +57,7 @@ trait Backend {
     /// Returns `false` once the time limit has passed.
     fn wait_writable(&mut self, socket: SocketId) -> bool;
 
-    fn count(&mut self, socket: SocketId, what: Sent);
+    fn count(&mut self, socket: SocketId, outcome: Sent);
 
     fn report_send_error(&mut self, _: SocketId, _: Address, _: &io::Error) {}
 }
@@ -78,11 +75,11 @@ enum Sent {
     Error,
     /// The kernel rejected a run but accepted its datagrams individually.
     RunRejected {
-        /// The new size limit for datagrams in runs.
         segment_max: usize,
     },
 }
 
+/// Sends `batch` in windows of consecutive datagrams from one socket.
 fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result<()> {
     let mut rest = batch.datagrams();
     while let Some(&Outgoing { socket, .. }) = rest.first() {
@@ -98,25 +95,27 @@ fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result
     Ok(())
 }
 
+/// Sends up to [`WINDOW`] datagrams as runs, retrying until each is sent or dropped. Fails only if
+/// the socket is unusable.
 fn transmit_window(
     socket: SocketId,
     window: &[Outgoing],
     backend: &mut impl Backend,
 ) -> io::Result<()> {
-    let mut left = all_of(window.len());
+    let mut unsent = all_of(window.len());
     // Datagrams from rejected runs, to be sent individually.
     let mut alone = 0;
     // The new `segment_max`, if sending them individually works.
     let mut suspected_max = None;
-    let mut retried = 0;
+    let mut retried_run = 0;
     let mut runs = Runs::new(window);
 
-    while left != 0 {
-        runs.group(left, alone, backend.segment_max(socket));
+    while unsent != 0 {
+        runs.group(unsent, alone, backend.segment_max(socket));
         match backend.send(socket, &runs) {
             Ok(sent) => {
                 assert!(sent > 0, "sendmmsg sends at least one message or fails");
-                left &= !count_transmitted(socket, &runs, sent, backend);
+                unsent &= !count_transmitted(socket, &runs, sent, backend);
                 if let Some(segment_max) = suspected_max.take() {
                     backend.count(socket, Sent::RunRejected { segment_max });
                 }
@@ -135,15 +134,15 @@ fn transmit_window(
                                     datagrams: run.len(),
                                 },
                             );
-                            left &= !run.mask;
+                            unsent &= !run.mask;
                         }
                     }
                     SendError::Unusable => return Err(error),
                     SendError::Destination {
                         maybe_earlier: true,
-                    } if retried != run.mask => {
+                    } if retried_run != run.mask => {
                         backend.count(socket, Sent::Error);
-                        retried = run.mask;
+                        retried_run = run.mask;
                     }
                     SendError::Destination { .. } if run.len() > 1 => {
                         alone |= run.mask;
@@ -152,7 +151,7 @@ fn transmit_window(
                     SendError::Destination { .. } => {
                         backend.report_send_error(socket, run.first().to, &error);
                         backend.count(socket, Sent::Error);
-                        left &= !run.mask;
+                        unsent &= !run.mask;
                         suspected_max = None;
                     }
                 }
@@ -203,7 +202,6 @@ fn segment_max_after(error: &io::Error, run: Run<'_>) -> Option<usize> {
     }
 }
 
-/// Classifies a send error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SendError {
     Interrupted,
@@ -259,13 +257,13 @@ impl Backend for Kernel<'_> {
         let Sockets { all, clock } = self.sockets;
         let now = clock.now();
         let deadline = *self.deadline.get_or_insert(now + TRANSMIT_WAIT);
-        let left = deadline.since(now);
-        if left.is_zero() {
+        let remaining = deadline.since(now);
+        if remaining.is_zero() {
             return false;
         }
 
         // The next send will tell us whether there's space.
-        let _ = sys::poll(all[socket.0].fd(), libc::POLLOUT, Some(left));
+        let _ = sys::poll(all[socket.0].fd(), libc::POLLOUT, Some(remaining));
         true
     }
 
@@ -275,10 +273,10 @@ impl Backend for Kernel<'_> {
             .report_send_error(self.sockets.clock.now(), to, error);
     }
 
-    fn count(&mut self, socket: SocketId, what: Sent) {
+    fn count(&mut self, socket: SocketId, outcome: Sent) {
         let socket = &self.sockets.all[socket.0];
         let counters = socket.plain().counters();
-        match what {
+        match outcome {
             Sent::Transmitted {
                 datagrams,
                 bytes,

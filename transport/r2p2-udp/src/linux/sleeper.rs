@@ -1,5 +1,3 @@
-//! Wake-ups through an eventfd.
-
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -28,7 +26,6 @@ impl Signal for Shared {
     }
 }
 
-/// The waiting side of a [`Waker`].
 #[derive(Debug)]
 pub(super) struct Sleeper {
     shared: Arc<Shared>,
@@ -60,7 +57,8 @@ impl Sleeper {
         self.shared.state.fall_asleep()
     }
 
-    /// Ends the sleep and returns whether we were woken. `readable` is the eventfd's readiness.
+    /// Ends the sleep and returns whether the waker was used. `readable` is the eventfd's
+    /// readiness.
     pub(super) fn awake(&self, readable: bool) -> bool {
         let notified = self.shared.state.take();
         if readable {

@@ -1,5 +1,3 @@
-//! Linux-specific socket options.
-
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,8 +61,8 @@ impl LinuxSocket {
         self.segment_max.load(Ordering::Relaxed)
     }
 
-    pub(super) fn lower_segment_max(&self, to: usize) {
-        self.segment_max.fetch_min(to, Ordering::Relaxed);
+    pub(super) fn lower_segment_max(&self, limit: usize) {
+        self.segment_max.fetch_min(limit, Ordering::Relaxed);
     }
 
     pub(super) fn counters(&self) -> SocketCounters {

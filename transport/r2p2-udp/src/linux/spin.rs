@@ -1,5 +1,3 @@
-//! Adaptive spinning.
-
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
@@ -9,8 +7,8 @@ use r2p2::Instant;
 /// Decides how long to busy-poll before blocking.
 ///
 /// Spinning avoids wake-up latency, but without a free core it holds up the very threads we're
-/// waiting for. Wait times don't reveal that, because those threads run as soon as we block, so we
-/// also watch our time in the scheduler's run queue.
+/// waiting for. The length of a wait doesn't reveal that, because those threads run as soon as we
+/// block, so we also watch our time in the scheduler's run queue.
 #[derive(Debug)]
 pub(super) struct Spin {
     max: Duration,
@@ -48,10 +46,11 @@ impl Spin {
     }
 
     pub(super) fn is_paused(&self) -> bool {
-        self.max == Duration::ZERO || self.max < Duration::MAX && self.contention.paused
+        self.max == Duration::ZERO || (self.max < Duration::MAX && self.contention.paused)
     }
 
-    /// Adapts the spin time to a finished wait. `had_event` is `false` if it timed out.
+    /// Adapts the spin time to a finished wait: restores the maximum if that would have caught the
+    /// event, and otherwise halves it if the wait outlasted the spin.
     pub(super) fn learn(&mut self, waited: Duration, had_event: bool) {
         if had_event && waited <= self.max {
             self.current = self.max;
@@ -61,7 +60,6 @@ impl Spin {
     }
 }
 
-/// Interval between contention checks while spinning.
 const TRIAL: Duration = Duration::from_millis(10);
 /// Spinning pauses if over `1 / CONTENDED` of a trial was spent in the run queue.
 const CONTENDED: u32 = 5;
@@ -92,10 +90,13 @@ impl Default for Contention {
 }
 
 impl Contention {
+    /// Pauses spinning if the last trial showed contention, and otherwise starts a new trial.
     /// `waited` is the thread's total time in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
         let waited_in_trial = waited.saturating_sub(self.waited_at_start);
-        if !self.paused && waited_in_trial > now.since(self.trial_start) / CONTENDED {
+        let is_contended =
+            !self.paused && waited_in_trial > now.since(self.trial_start) / CONTENDED;
+        if is_contended {
             self.paused = true;
             self.check_at = now + self.pause;
             self.pause = (self.pause * 2).min(PAUSE_MAX);

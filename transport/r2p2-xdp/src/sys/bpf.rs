@@ -35,7 +35,6 @@ unsafe fn create<T>(command: i32, attributes: &mut T) -> io::Result<OwnedFd> {
     unsafe { Ok(OwnedFd::from_raw_fd(bpf(command, attributes)?)) }
 }
 
-/// `struct bpf_insn`
 #[repr(C)]
 pub(crate) struct Instruction {
     opcode: u8,

@@ -13,7 +13,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 pub(crate) fn receive_queues(interface: &str) -> io::Result<u32> {
     const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
-    /// `struct ethtool_channels`
     #[repr(C)]
     #[derive(Default)]
     struct Channels {
@@ -31,11 +30,11 @@ pub(crate) fn receive_queues(interface: &str) -> io::Result<u32> {
     };
     // SAFETY: all zeros is valid for integers and a raw pointer.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1]
+    for (name_char, byte) in request.ifr_name[..libc::IFNAMSIZ - 1]
         .iter_mut()
         .zip(interface.bytes())
     {
-        *to = byte as libc::c_char;
+        *name_char = byte as libc::c_char;
     }
     request.ifr_ifru.ifru_data = (&raw mut channels).cast();
 

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use memmap2::{MmapOptions, MmapRaw};
 use rustix::net::xdp::XdpRingOffset;
 
-/// `struct xdp_desc`
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Descriptor {
@@ -42,7 +41,7 @@ pub(super) struct Ring<T> {
 }
 
 impl<T: Entry> Ring<T> {
-    /// The ring's size must already be set to `capacity`.
+    /// Maps a ring of `socket`, whose size must already be set to `capacity`.
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         position: u64,

@@ -24,7 +24,6 @@ use super::ring::{Descriptor, Ring};
 
 /// The kernel's minimum, including 256 bytes of receive headroom.
 const FRAME_SIZE: usize = 2048;
-/// Capacity in frames.
 pub(crate) const RECEIVE_RING: u32 = 2048;
 /// How many receive rings can be full without starving each other of frames.
 pub(crate) const ISOLATED_RINGS: u32 = 4;
@@ -52,7 +51,8 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Fails with `ENOBUFS` if the UMEM exceeds the locked memory limit.
+    /// Allocates a queue's UMEM and rings. Fails with `ENOBUFS` if the UMEM exceeds the locked
+    /// memory limit.
     pub(crate) fn new(interface: u32, number: u32) -> io::Result<(Arc<Self>, Transmitter)> {
         let socket = socket()?;
         let umem = MmapRaw::from(MmapMut::map_anon(UMEM_SIZE)?);
@@ -122,7 +122,7 @@ impl Queue {
         Ok((queue, transmitter))
     }
 
-    /// Can be retried after `EBUSY`.
+    /// Binds the socket to its queue. Can be retried after `EBUSY`.
     pub(crate) fn bind(&self) -> io::Result<()> {
         // Zero-copy mode is untested, because veth doesn't support it.
         let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_COPY, self.interface, self.number);

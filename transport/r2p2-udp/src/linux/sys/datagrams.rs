@@ -1,5 +1,3 @@
-//! Sending and receiving datagrams.
-
 use std::io;
 use std::mem::{MaybeUninit, offset_of};
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,7 +18,6 @@ pub(crate) const RECEIVE_MAX: usize = 16;
 /// Enough for any datagram or GRO buffer.
 pub(crate) const BUFFER_LEN: usize = 1 << 16;
 
-/// Metadata for one received buffer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BufferMeta {
     /// `None` if the sender has no IP address.
@@ -48,16 +45,16 @@ pub(crate) fn receive(
     );
 
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; RECEIVE_MAX];
-    let mut parts = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
+    let mut iovecs = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
     let mut controls = [const { MaybeUninit::<ReceiveControl>::uninit() }; RECEIVE_MAX];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
     for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
         let name = names[i].write(address_to_kernel(Address::NONE));
-        let part = parts[i].write(iovec {
+        let chunk = iovecs[i].write(iovec {
             iov_base: buffer.as_mut_ptr().cast(),
             iov_len: BUFFER_LEN,
         });
-        let header = &mut messages[i].write(message(name, part, 1, None)).msg_hdr;
+        let header = &mut messages[i].write(message(name, chunk, 1, None)).msg_hdr;
         header.msg_control =
             std::ptr::from_mut(controls[i].write(ReceiveControl::default())).cast();
         header.msg_controllen = size_of::<ReceiveControl>() as _;
@@ -112,8 +109,8 @@ pub(crate) fn send(
     runs: &Runs<'_>,
     source: Option<IpAddr>,
 ) -> io::Result<usize> {
-    let mut all = runs.iter();
-    match (all.next(), all.next(), source) {
+    let mut iter = runs.iter();
+    match (iter.next(), iter.next(), source) {
         (Some(run), None, None) if run.is_single() => {
             // `sendto` saves the kernel from copying a header and an iovec.
             send_one(fd, run.first())?;
@@ -147,19 +144,19 @@ fn send_one(fd: BorrowedFd<'_>, Outgoing { to, packet, .. }: &Outgoing) -> io::R
 #[inline(never)]
 fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
-    let mut parts = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
+    let mut iovecs = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
     let mut controls = [const { MaybeUninit::<SegmentControl>::uninit() }; WINDOW];
-    let mut sourced = [const { MaybeUninit::<SourcedControl>::uninit() }; WINDOW];
+    let mut sourced_controls = [const { MaybeUninit::<SourcedControl>::uninit() }; WINDOW];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; WINDOW];
 
     let mut count = 0;
-    let mut unused = &mut parts[..];
+    let mut free_iovecs = &mut iovecs[..];
     for (i, run) in runs.iter().enumerate() {
-        let (own, others) = std::mem::take(&mut unused).split_at_mut(run.len());
-        unused = others;
-        for (part, datagram) in own.iter_mut().zip(run.datagrams()) {
+        let (run_iovecs, rest) = std::mem::take(&mut free_iovecs).split_at_mut(run.len());
+        free_iovecs = rest;
+        for (slot, datagram) in run_iovecs.iter_mut().zip(run.datagrams()) {
             let bytes = &datagram.packet[..];
-            part.write(iovec {
+            slot.write(iovec {
                 iov_base: bytes.as_ptr().cast_mut().cast(),
                 iov_len: bytes.len(),
             });
@@ -172,8 +169,14 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
         } else {
             None
         };
-        let message = messages[i].write(message(name, own.as_mut_ptr().cast(), run.len(), control));
+        let message = messages[i].write(message(
+            name,
+            run_iovecs.as_mut_ptr().cast(),
+            run.len(),
+            control,
+        ));
 
+        // To choose the source address, replace the control message with a combined one.
         if let Some(source) = source
             && source.is_ipv4() == first.to.ip().is_ipv4()
         {
@@ -183,13 +186,13 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
             } else {
                 0
             });
-            let both = sourced[i].write(SourcedControl {
+            let combined = sourced_controls[i].write(SourcedControl {
                 segment,
                 source: SourceControl::new(source),
             });
             message.msg_hdr.msg_controllen =
-                (size_of::<SegmentControl>() + both.source.as_bytes().len()) as _;
-            message.msg_hdr.msg_control = std::ptr::from_mut(both).cast();
+                (size_of::<SegmentControl>() + combined.source.as_bytes().len()) as _;
+            message.msg_hdr.msg_control = std::ptr::from_mut(combined).cast();
         }
         count = i + 1;
     }
@@ -271,30 +274,33 @@ impl ReceiveControl {
     fn read(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
         // A header is a word-sized length, a level and a type.
         const WORD: usize = size_of::<usize>();
-        let int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
-        let word = |bytes: &[u8]| bytes.first_chunk().copied().map(usize::from_ne_bytes);
+        let read_int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
+        let read_word = |bytes: &[u8]| bytes.first_chunk().copied().map(usize::from_ne_bytes);
 
         let mut rest = &self.0[..len.min(self.0.len())];
         let mut segment = None;
         let mut arrived = None;
-        while let Some(end) = word(rest)
-            && let Some(value) = rest.get(size_of::<cmsghdr>()..end)
+        while let Some(message_len) = read_word(rest)
+            && let Some(value) = rest.get(size_of::<cmsghdr>()..message_len)
         {
-            let level = int(&rest[WORD..]);
-            let kind = int(&rest[WORD + size_of::<c_int>()..]);
+            let level = read_int(&rest[WORD..]);
+            let kind = read_int(&rest[WORD + size_of::<c_int>()..]);
             match (level, kind) {
                 (Some(libc::SOL_UDP), Some(libc::UDP_GRO)) => {
-                    segment = int(value).and_then(|len| NonZeroUsize::new(len.try_into().ok()?));
+                    segment =
+                        read_int(value).and_then(|len| NonZeroUsize::new(len.try_into().ok()?));
                 }
                 (Some(libc::SOL_SOCKET), Some(libc::SCM_TIMESTAMP)) if value.len() == 2 * WORD => {
-                    let time = word(value).zip(word(&value[WORD..]));
+                    let time = read_word(value).zip(read_word(&value[WORD..]));
                     arrived = time.map(|(seconds, micros)| {
                         (seconds as u64).wrapping_mul(1_000_000) + micros as u64
                     });
                 }
                 _ => {}
             }
-            rest = rest.get(end.next_multiple_of(WORD)..).unwrap_or_default();
+            rest = rest
+                .get(message_len.next_multiple_of(WORD)..)
+                .unwrap_or_default();
         }
         (segment, arrived)
     }
@@ -311,7 +317,7 @@ const _: () = assert!(offset_of!(SourcedControl, source) == size_of::<SegmentCon
 
 fn message(
     name: &mut sockaddr_in6,
-    parts: *mut iovec,
+    iovecs: *mut iovec,
     count: usize,
     control: Option<&mut SegmentControl>,
 ) -> mmsghdr {
@@ -319,7 +325,7 @@ fn message(
     let mut message: mmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
     message.msg_hdr.msg_name = std::ptr::from_mut(name).cast();
     message.msg_hdr.msg_namelen = size_of::<sockaddr_in6>() as socklen_t;
-    message.msg_hdr.msg_iov = parts;
+    message.msg_hdr.msg_iov = iovecs;
     message.msg_hdr.msg_iovlen = count as _;
     if let Some(control) = control {
         message.msg_hdr.msg_control = std::ptr::from_mut(control).cast();
@@ -332,7 +338,8 @@ fn message(
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
-/// Linux accepts oversized address structs, as well as IPv4 addresses on dual-stack sockets.
+/// Converts an address of either family to a `sockaddr_in6`. This works because Linux accepts
+/// oversized address structs, as well as IPv4 addresses on dual-stack sockets.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {
         IpAddr::V4(ip) => (libc::AF_INET, ip.to_bits().to_be(), [0; 16]),

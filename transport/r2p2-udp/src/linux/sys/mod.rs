@@ -1,5 +1,3 @@
-//! Safe system call wrappers.
-
 mod datagrams;
 mod options;
 mod result;

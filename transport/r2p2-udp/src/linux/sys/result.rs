@@ -1,5 +1,3 @@
-//! System call results.
-
 use std::io;
 
 use libc::c_int;

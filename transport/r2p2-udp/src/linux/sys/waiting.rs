@@ -77,7 +77,8 @@ pub(crate) fn unwatch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<(
     Ok(())
 }
 
-/// Returns the number of `events` filled in.
+/// Waits on `epoll` with a timeout finer than a millisecond, and returns the number of `events`
+/// filled in.
 pub(crate) fn wait(
     epoll: BorrowedFd<'_>,
     events: &mut [epoll_event],
@@ -86,8 +87,9 @@ pub(crate) fn wait(
     let max = c_int::try_from(events.len()).unwrap_or(c_int::MAX);
 
     // On 32-bit targets, this call's timespec differs from libc's.
-    let is_usable = cfg!(target_pointer_width = "64") && !NO_EPOLL_PWAIT2.load(Ordering::Relaxed);
-    if timeout != Some(Duration::ZERO) && is_usable {
+    let can_use_pwait2 =
+        cfg!(target_pointer_width = "64") && !NO_EPOLL_PWAIT2.load(Ordering::Relaxed);
+    if timeout != Some(Duration::ZERO) && can_use_pwait2 {
         let time = timeout.map(timespec);
         let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
         // SAFETY: `events` has at least `max` elements, and `time` is null or outlives the call. A
@@ -117,6 +119,7 @@ pub(crate) fn wait(
         }
     }
 
+    // `epoll_wait` only takes milliseconds, so do the waiting in `ppoll`.
     if timeout != Some(Duration::ZERO) {
         poll(epoll, libc::POLLIN, timeout)?;
     }
