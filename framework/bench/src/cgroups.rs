@@ -1,17 +1,16 @@
 //! CPU and memory limits using cgroups v1 or v2.
 //!
-//! A cgroup outlives a creator that is killed, so its name includes the creator's pid and the next
-//! run cleans it up.
+//! A cgroup outlives a creator that is killed, so its name includes the creator's pid, which lets
+//! the next run remove it.
 
 use std::fs;
 use std::path::PathBuf;
 
 use hovercraft_commands::output::Failure;
 
-/// A process that exhausts its CPU quota stalls until the next period, so the default of 100 ms
-/// would make followers suspect their leader.
-const PERIOD_US: u32 = 10_000;
-/// Cgroups are named `<PREFIX><our pid>-<limited pid>`.
+/// The CPU quota's period. A process that exhausts its quota stalls until the next period, so the
+/// default of 100 ms would make followers suspect their leader.
+const CPU_PERIOD_US: u32 = 10_000;
 const PREFIX: &str = "hovercraft-bench-";
 
 /// The cgroup hierarchy that controls a resource.
@@ -48,34 +47,40 @@ impl Controller {
     /// Finds the controller among the mounted file systems.
     pub fn find(resource: Resource) -> Result<Self, Failure> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let mut found = Self::among(&mounts, resource)
+        let mut controller = Self::among(&mounts, resource)
             .ok_or_else(|| resource.unusable("no cgroup hierarchy is mounted"))?;
 
         // v1 lets us nest inside our own cgroup, so that its memory limit still applies.
-        if resource == Resource::Memory && found.version == Version::One {
-            let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-            let own = own
+        if resource == Resource::Memory && controller.version == Version::One {
+            let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+            if let Some((_, path)) = memberships
                 .lines()
-                .find_map(|line| Some(found.root.join(line.split_once(":memory:/")?.1)));
-            found.root = own.filter(|own| own.is_dir()).unwrap_or(found.root);
+                .find_map(|line| line.split_once(":memory:/"))
+            {
+                let own_cgroup = controller.root.join(path);
+                if own_cgroup.is_dir() {
+                    controller.root = own_cgroup;
+                }
+            }
         }
-        Ok(found)
+        Ok(controller)
     }
 
-    /// Searches `/proc/self/mounts`. v1 comes first, because a controller bound to it is
-    /// unavailable in v2.
+    /// Finds the controller in the text of `/proc/self/mounts`. Prefers v1, because a controller
+    /// bound to v1 is unavailable in v2.
     fn among(mounts: &str, resource: Resource) -> Option<Self> {
-        let find = |version| {
+        let find_version = |version| {
             mounts.lines().find_map(|line| {
-                let [_, root, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+                let [_, root, fs_type, options, ..] = line.split(' ').collect::<Vec<_>>()[..]
+                else {
                     return None;
                 };
                 let has_controller = match version {
                     Version::One => {
-                        kind == "cgroup"
+                        fs_type == "cgroup"
                             && options.split(',').any(|option| option == resource.name())
                     }
-                    Version::Two => kind == "cgroup2",
+                    Version::Two => fs_type == "cgroup2",
                 };
                 if !has_controller {
                     return None;
@@ -87,36 +92,36 @@ impl Controller {
                 })
             })
         };
-        find(Version::One).or_else(|| find(Version::Two))
+        find_version(Version::One).or_else(|| find_version(Version::Two))
     }
 
     /// Removes cgroups left behind by killed runs. The kernel refuses to remove any still in use.
     pub fn remove_orphans(&self) {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            let creator = entry.file_name().to_str().and_then(creator);
-            if creator.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
+            let creator_pid = entry.file_name().to_str().and_then(creator);
+            if creator_pid.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
                 _ = fs::remove_dir(entry.path());
             }
         }
     }
 
-    /// Limits process `pid`, across all its threads, to `percent` of a core.
     pub(super) fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
         self.create(pid, self.version.settings(percent))
     }
 
     /// Limits the memory of process `pid`, including its page cache. With `None`, only measures it.
     pub fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
-        let (limit, swap) = match self.version {
+        let (limit_file, swap_file) = match self.version {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
             Version::Two => ("memory.max", "memory.swap.max"),
         };
-        let cgroup = self.create(pid, bytes.map(|bytes| (limit, bytes.to_string())))?;
-        // The file doesn't exist on kernels without swap.
-        _ = cgroup.set(swap, "0");
+        let cgroup = self.create(pid, bytes.map(|bytes| (limit_file, bytes.to_string())))?;
+        // Disable swapping. The file doesn't exist on kernels without swap.
+        _ = cgroup.set(swap_file, "0");
         Ok(cgroup)
     }
 
+    /// Creates a cgroup, writes `settings` to its control files, and moves `pid` into it.
     fn create(
         &self,
         pid: u32,
@@ -171,35 +176,35 @@ impl Resource {
         }
     }
 
+    /// Builds the error for a resource that can't be limited.
     fn unusable(self, why: impl std::fmt::Display) -> Failure {
         let name = self.name();
-        let (what, instead) = match self {
+        let (resource, alternative) = match self {
             Self::Cpu => (
                 "CPU time",
                 "limit only the links: --cpu none --link 100mbit",
             ),
             Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
         };
-        Failure::new(format!("cannot limit the {what} of the nodes: {why}"))
+        Failure::new(format!("cannot limit the {resource} of the nodes: {why}"))
             .means(format!(
                 "That needs writable cgroups with the {name} controller, which most containers \
                  don't provide. With cgroups v2, the root's cgroup.subtree_control must list \
                  `{name}`."
             ))
-            .todo(format!("Run this outside the container, or {instead}."))
+            .todo(format!("Run this outside the container, or {alternative}."))
     }
 }
 
 impl Version {
-    /// The control files and values that limit a cgroup to `percent` of a core.
     fn settings(self, percent: u32) -> Vec<(&'static str, String)> {
-        let quota_us = percent * PERIOD_US / 100;
+        let quota_us = percent * CPU_PERIOD_US / 100;
         match self {
             Self::One => vec![
-                ("cpu.cfs_period_us", PERIOD_US.to_string()),
+                ("cpu.cfs_period_us", CPU_PERIOD_US.to_string()),
                 ("cpu.cfs_quota_us", quota_us.to_string()),
             ],
-            Self::Two => vec![("cpu.max", format!("{quota_us} {PERIOD_US}"))],
+            Self::Two => vec![("cpu.max", format!("{quota_us} {CPU_PERIOD_US}"))],
         }
     }
 }
@@ -210,7 +215,6 @@ impl Drop for Cgroup {
     }
 }
 
-/// The pid in a cgroup's name, or `None` if the cgroup isn't one of ours.
 fn creator(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
 }

@@ -26,10 +26,10 @@ pub struct Labels<'a> {
     pub y: &'a str,
 }
 
-/// An error while drawing a chart.
+/// Why a chart couldn't be drawn.
 #[derive(Debug, thiserror::Error)]
 pub enum ChartError {
-    /// There are no points to draw.
+    /// There are no positive values to draw.
     #[error("the chart has no data to draw")]
     Empty,
     /// The drawing library failed.
@@ -37,14 +37,16 @@ pub enum ChartError {
     Drawing(#[from] DrawingAreaErrorKind<io::Error>),
 }
 
-type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
+type DrawResult = Result<(), DrawingAreaErrorKind<io::Error>>;
 
 const SIZE: (u32, u32) = (860, 520);
-/// Pixels reserved for each group's name in [`bars`].
+/// The share of a group's slot that its bars take up.
+const GROUP_FILL: f64 = 0.8;
+const GROUP_MARGIN: f64 = 0.1;
+const BAR_FILL: f64 = 0.92;
+/// Pixels per group in [`bars`].
 const NAME_WIDTH: u32 = 115;
-/// Pixels reserved for the names in [`horizontal_bars`].
 const ROW_NAME_WIDTH: u32 = 400;
-/// Pixels per group in [`horizontal_bars`].
 const ROW_HEIGHT: u32 = 24;
 const COLOURS: [RGBColor; 8] = [
     RGBColor(31, 119, 180),
@@ -58,28 +60,25 @@ const COLOURS: [RGBColor; 8] = [
 ];
 
 /// Draws lines with a logarithmic y axis, and a horizontal line at the latency objective `slo`.
-///
-/// # Errors
-/// Fails if there are no positive values, or if drawing fails.
 pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<String, ChartError> {
     let points = || lines.iter().flat_map(|line| line.points.iter().copied());
     let x_max = points().map(|(x, _)| x).fold(0.0, f64::max);
-    let values: Vec<f64> = points()
+    let y_values: Vec<f64> = points()
         .map(|(_, y)| y)
         .chain(slo)
         .filter(|y| *y > 0.0)
         .collect();
-    if x_max <= 0.0 || values.is_empty() || points().next().is_none() {
+    if x_max <= 0.0 || y_values.is_empty() || points().next().is_none() {
         return Err(ChartError::Empty);
     }
 
-    let low = values.iter().copied().fold(f64::MAX, f64::min);
-    let high = values.iter().copied().fold(0.0, f64::max);
-    let width = x_max * 1.05;
-    let y_range = low / 1.5..high * 1.5;
+    let y_min = y_values.iter().copied().fold(f64::MAX, f64::min);
+    let y_max = y_values.iter().copied().fold(0.0, f64::max);
+    let x_end = x_max * 1.05;
+    let y_range = y_min / 1.5..y_max * 1.5;
 
     render(labels, SIZE, |frame| {
-        let mut chart = frame.build_cartesian_2d(0.0..width, y_range.log_scale())?;
+        let mut chart = frame.build_cartesian_2d(0.0..x_end, y_range.log_scale())?;
         chart
             .configure_mesh()
             .x_desc(labels.x)
@@ -107,7 +106,7 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
         if let Some(slo) = slo {
             chart
                 .draw_series(LineSeries::new(
-                    [(0.0, slo), (width, slo)],
+                    [(0.0, slo), (x_end, slo)],
                     BLACK.stroke_width(1),
                 ))?
                 .label("SLO")
@@ -118,19 +117,16 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
 }
 
 /// Draws quantities over time, with both axes starting at zero.
-///
-/// # Errors
-/// Fails if there are no positive values, or if drawing fails.
 pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
-    let max = |of: fn(&(f64, f64)) -> f64| {
+    let max_of = |coordinate: fn(&(f64, f64)) -> f64| {
         lines
             .iter()
             .flat_map(|line| &line.points)
-            .map(of)
+            .map(coordinate)
             .fold(0.0, f64::max)
     };
-    let x_max = max(|(x, _)| *x);
-    let y_max = max(|(_, y)| *y);
+    let x_max = max_of(|(x, _)| *x);
+    let y_max = max_of(|(_, y)| *y);
     if x_max <= 0.0 || y_max <= 0.0 {
         return Err(ChartError::Empty);
     }
@@ -180,22 +176,19 @@ pub fn grid(charts: &[String]) -> String {
 }
 
 /// Draws groups of bars, with one bar per series in each group. A missing value leaves a gap.
-///
-/// # Errors
-/// Fails if there are no positive values, or if drawing fails.
 pub fn bars(
     labels: Labels<'_>,
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<String, ChartError> {
-    let high = longest_bar(groups, series)?;
+    let y_max = longest_bar(groups, series)?;
     let size = (SIZE.0.max(NAME_WIDTH * groups.len() as u32), SIZE.1);
 
     render(labels, size, |frame| {
-        let mut chart = frame.build_cartesian_2d(0.0..groups.len() as f64, 0.0..high * 1.15)?;
+        let mut chart = frame.build_cartesian_2d(0.0..groups.len() as f64, 0.0..y_max * 1.15)?;
 
         // Label only the middle of each group.
-        let name = |x: &f64| {
+        let group_label = |x: &f64| {
             let group = x.floor();
             if (x - group - 0.5).abs() < 1e-6 {
                 groups.get(group as usize).cloned().unwrap_or_default()
@@ -207,21 +200,21 @@ pub fn bars(
             .configure_mesh()
             .disable_x_mesh()
             .x_labels(groups.len() * 2 + 1)
-            .x_label_formatter(&name)
+            .x_label_formatter(&group_label)
             .x_desc(labels.x)
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
 
-        let bar_width = 0.8 / series.len().max(1) as f64;
-        for (number, ((name, values), colour)) in
+        let bar_width = GROUP_FILL / series.len().max(1) as f64;
+        for (series_index, ((name, values), colour)) in
             series.iter().zip(COLOURS.iter().cycle()).enumerate()
         {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
-                let left = group as f64 + 0.1 + number as f64 * bar_width;
+                let left = group as f64 + GROUP_MARGIN + series_index as f64 * bar_width;
                 value.map(|value| {
                     Rectangle::new(
-                        [(left, 0.0), (left + bar_width * 0.92, value)],
+                        [(left, 0.0), (left + bar_width * BAR_FILL, value)],
                         colour.filled(),
                     )
                 })
@@ -239,13 +232,10 @@ pub fn bars(
 
 /// Draws multiples of a baseline, such as the gain by cluster size. A horizontal line marks the
 /// baseline.
-///
-/// # Errors
-/// Fails if there are no positive values, or if drawing fails.
 pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
     let points = || lines.iter().flat_map(|line| line.points.iter().copied());
-    let high = points().map(|(_, y)| y).fold(0.0, f64::max);
-    if high <= 0.0 {
+    let y_max = points().map(|(_, y)| y).fold(0.0, f64::max);
+    if y_max <= 0.0 {
         return Err(ChartError::Empty);
     }
     let left = points().map(|(x, _)| x - 0.25).fold(f64::MAX, f64::min);
@@ -253,9 +243,9 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
 
     render(labels, SIZE, |frame| {
         // Leave space at the top for the legend.
-        let mut chart = frame.build_cartesian_2d(left..right, 0.0..high.max(1.0) * 1.25)?;
-        let name = |x: &f64| {
-            if points().any(|(at, _)| (at - x).abs() < 1e-6) {
+        let mut chart = frame.build_cartesian_2d(left..right, 0.0..y_max.max(1.0) * 1.25)?;
+        let x_label = |x: &f64| {
+            if points().any(|(point_x, _)| (point_x - x).abs() < 1e-6) {
                 format!("{x:.0}")
             } else {
                 String::new()
@@ -266,7 +256,7 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
             .configure_mesh()
             .disable_x_mesh()
             .x_labels((right - left) as usize + 2)
-            .x_label_formatter(&name)
+            .x_label_formatter(&x_label)
             .x_desc(labels.x)
             .y_desc(labels.y)
             .light_line_style(WHITE)
@@ -292,15 +282,12 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
 }
 
 /// Like [`bars`], but horizontal, which suits many groups with long names.
-///
-/// # Errors
-/// Fails if there are no positive values, or if drawing fails.
 pub fn horizontal_bars(
     labels: Labels<'_>,
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<String, ChartError> {
-    let high = longest_bar(groups, series)?;
+    let x_max = longest_bar(groups, series)?;
     let size = (SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110));
     let top = groups.len() as f64;
 
@@ -308,7 +295,7 @@ pub fn horizontal_bars(
         // Leave space on the right for the legend.
         let mut chart = frame
             .y_label_area_size(ROW_NAME_WIDTH)
-            .build_cartesian_2d(0.0..high * 1.35, 0.0..top)?;
+            .build_cartesian_2d(0.0..x_max * 1.35, 0.0..top)?;
         chart
             .configure_mesh()
             .disable_y_mesh()
@@ -327,15 +314,15 @@ pub fn horizontal_bars(
                 .draw(&(EmptyElement::at((0.0, top - group as f64 - 0.5)) + text))?;
         }
 
-        let bar_height = 0.8 / series.len().max(1) as f64;
-        for (number, ((name, values), colour)) in
+        let bar_height = GROUP_FILL / series.len().max(1) as f64;
+        for (series_index, ((name, values), colour)) in
             series.iter().zip(COLOURS.iter().cycle()).enumerate()
         {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
-                let upper = top - group as f64 - 0.1 - number as f64 * bar_height;
+                let upper = top - group as f64 - GROUP_MARGIN - series_index as f64 * bar_height;
                 value.map(|value| {
                     Rectangle::new(
-                        [(0.0, upper), (value, upper - bar_height * 0.92)],
+                        [(0.0, upper), (value, upper - bar_height * BAR_FILL)],
                         colour.filled(),
                     )
                 })
@@ -355,14 +342,14 @@ fn longest_bar(
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<f64, ChartError> {
-    let high = series
+    let longest = series
         .iter()
         .flat_map(|(_, values)| values.iter().flatten().copied())
         .fold(0.0, f64::max);
-    if groups.is_empty() || high <= 0.0 {
+    if groups.is_empty() || longest <= 0.0 {
         Err(ChartError::Empty)
     } else {
-        Ok(high)
+        Ok(longest)
     }
 }
 
@@ -370,7 +357,7 @@ fn longest_bar(
 fn render(
     labels: Labels<'_>,
     size: (u32, u32),
-    draw: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<'_>>) -> Drawn,
+    draw: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<'_>>) -> DrawResult,
 ) -> Result<String, ChartError> {
     let mut svg = String::new();
     let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
@@ -392,14 +379,14 @@ fn render(
 
 fn add_legend<'a, 'b: 'a, C: CoordTranslate>(
     chart: &mut ChartContext<'a, SVGBackend<'b>, C>,
-) -> Drawn {
+) -> DrawResult {
     add_legend_at(chart, SeriesLabelPosition::UpperLeft)
 }
 
 fn add_legend_at<'a, 'b: 'a, C: CoordTranslate>(
     chart: &mut ChartContext<'a, SVGBackend<'b>, C>,
     position: SeriesLabelPosition,
-) -> Drawn {
+) -> DrawResult {
     chart
         .configure_series_labels()
         .position(position)

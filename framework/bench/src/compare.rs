@@ -124,29 +124,29 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// Measures all systems. Returns `None` if interrupted.
 pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure> {
     let pace = args.pace();
-    let bench = |load, placement| Bench {
+    let new_bench = |load, placement| Bench {
         load,
         placement,
         events,
         demands: Demands::default(),
     };
     let (single_core_load, single_core_placement) = args.on_one_core();
-    let mut passes = vec![(bench(&args.load, &args.placement), pace)];
+    let mut passes = vec![(new_bench(&args.load, &args.placement), pace)];
     // Pinning needs Linux.
     if !args.one_core.is_zero() && hovercraft_platform::has_linux() {
         passes.push((
-            bench(&single_core_load, &single_core_placement),
+            new_bench(&single_core_load, &single_core_placement),
             Pace::Closed { window: 1 },
         ));
     }
 
     let systems = args.systems();
-    // Indexed by system, then by pass.
+    // Indexed by system, then by pass: the full load first, the single-core load second.
     let mut trials = vec![<[Vec<Trial>; 2]>::default(); systems.len()];
     let bar = progress::bar("");
     for round in 1..=args.rounds {
-        for (group, trials) in systems.iter().zip(&mut trials) {
-            for ((bench, pace), trials) in passes.iter().zip(trials) {
+        for (group, system_trials) in systems.iter().zip(&mut trials) {
+            for ((bench, pace), pass_trials) in passes.iter().zip(system_trials) {
                 let service = args.load.service()?;
                 let Some(system) =
                     System::start(*group, service, bench.placement, bench.load, events)?
@@ -155,7 +155,7 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
                 };
                 bar.set_name(format!("round {round} of {}: {}", args.rounds, system.name));
                 bench.fill(&system, &bar)?;
-                trials.push(bench.run(&system, *pace, 1, &bar)?);
+                pass_trials.push(bench.run(&system, *pace, 1, &bar)?);
                 system.stop(events);
             }
         }
@@ -229,7 +229,7 @@ impl Args {
         self.load.pace(self.rate, self.window)
     }
 
-    /// One client, with every process on the nodes' first core.
+    /// Returns the options for the single-core pass: one client, with every process on one core.
     fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,
@@ -241,7 +241,6 @@ impl Args {
         (load, self.placement.on_one_core())
     }
 
-    /// Systems to compare, without duplicates.
     fn systems(&self) -> Vec<GroupArgs> {
         let mut systems = Vec::new();
         let add_portable = !self.no_portable && Provider::default().name() != Provider::PORTABLE;
@@ -282,14 +281,14 @@ impl Args {
 
     fn costs_chart(&self, rows: &[Row]) -> Result<String, chart::ChartError> {
         let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
-        let medians = |name: &str, value: fn(&Row) -> Option<Spread>| {
+        let median_series = |name: &str, value: fn(&Row) -> Option<Spread>| {
             let values = rows.iter().map(|row| Some(value(row)?.median));
             (name.to_owned(), values.collect())
         };
         let series = [
-            medians("leader", |row| row.leader_us),
-            medians("busiest node", |row| row.busiest_us),
-            medians("all nodes", |row| row.all_us),
+            median_series("leader", |row| row.leader_us),
+            median_series("busiest node", |row| row.busiest_us),
+            median_series("all nodes", |row| row.all_us),
         ];
 
         let title = format!("Cost per operation: {}", self.load.describe());

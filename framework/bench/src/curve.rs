@@ -15,11 +15,11 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System};
-use super::trial::{Bench, Trial, UNCERTAIN, class_table, marked};
+use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, class_table, marked};
 use crate::chart::{self, Labels, Line};
 
 /// The search stops once it has narrowed the knee to this fraction of the rate.
-const PRECISION: f64 = 0.05;
+const KNEE_PRECISION: f64 = 0.05;
 
 /// Measure latency against throughput, up to the highest rate that meets a latency objective (the
 /// knee).
@@ -127,20 +127,20 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
 
     let knee = if args.rates.is_empty() {
-        let mut search = Search::new(args.from, args.factor, PRECISION);
+        let mut search = Search::new(args.from, args.factor, KNEE_PRECISION);
         while let Some(rate) = search.next() {
             let finding = measure(rate)?;
             search.found(finding);
         }
         search.knee()
     } else {
-        let mut highest = None;
+        let mut highest_met = None;
         for &rate in &args.rates {
             if measure(rate)? == Finding::Met {
-                highest = Some(rate.max(highest.unwrap_or(0.0)));
+                highest_met = Some(rate.max(highest_met.unwrap_or(0.0)));
             }
         }
-        highest
+        highest_met
     };
     bar.clear();
     system.stop(&events);
@@ -177,7 +177,6 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 struct Point {
-    /// Offered operations per second.
     rate: f64,
     trial: Trial,
     finding: Finding,
@@ -192,17 +191,17 @@ impl Args {
         ));
         say(self.table(points));
 
-        let rates = points.iter().map(|point| {
+        let trials_by_rate = points.iter().map(|point| {
             (
                 grouped(point.rate as u64),
                 std::slice::from_ref(&point.trial),
             )
         });
-        if let Some(table) = class_table("offered/s", rates) {
+        if let Some(table) = class_table("offered/s", trials_by_rate) {
             say(format_args!("\n{table}"));
         }
         if points.iter().any(|point| !point.trial.usable) {
-            say(UNCERTAIN);
+            say(UNCERTAIN_FOOTNOTE);
         }
 
         let objective = format!("p{} of at most {} µs", self.percentile, self.slo_us);
@@ -215,7 +214,8 @@ impl Args {
         });
     }
 
-    /// The latency at the objective's percentile.
+    /// Returns the latency at the objective's percentile. An unusual percentile is estimated from
+    /// its confidence interval.
     fn latency_us(&self, trial: &Trial) -> f64 {
         match self.percentile {
             50.0 => trial.latency.p50_us,
@@ -231,12 +231,17 @@ impl Args {
 
     fn finding(&self, trial: &Trial) -> Finding {
         // A system that can't keep up is past its knee, regardless of the other checks.
-        if trial.verdict.fails("rate") || (trial.usable && self.latency_us(trial) > self.slo_us) {
+        if trial.verdict.fails("rate") {
+            return Finding::Missed;
+        }
+        if !trial.usable {
+            return Finding::Unusable;
+        }
+
+        if self.latency_us(trial) > self.slo_us {
             Finding::Missed
-        } else if trial.usable {
-            Finding::Met
         } else {
-            Finding::Unusable
+            Finding::Met
         }
     }
 
@@ -281,14 +286,14 @@ impl Args {
     }
 
     fn table(&self, points: &[Point]) -> Table {
-        let interval = format!("p{} 95 % CI", self.percentile);
+        let interval_header = format!("p{} 95 % CI", self.percentile);
         let mut table = Table::new(&[
             "offered/s",
             "replies/s",
             "p50 µs",
             "p99 µs",
             "p99.9 µs",
-            &interval,
+            &interval_header,
             "busiest µs",
             "objective",
         ]);
@@ -298,6 +303,7 @@ impl Args {
         table
     }
 
+    /// Plots latency percentiles against throughput for the usable points.
     fn chart(&self, name: &str, points: &[Point]) -> Result<String, chart::ChartError> {
         let line = |name: &str, value: &dyn Fn(&Trial) -> f64| Line {
             name: name.to_owned(),

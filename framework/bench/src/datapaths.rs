@@ -15,9 +15,7 @@ const RING_SHARE_MIN: f64 = 0.5;
 /// A system's datapaths, written as `SERVERS:CLIENTS` or as one name for both.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Datapaths {
-    /// For the nodes and the aggregator.
     servers: Choice,
-    /// For the load generator.
     clients: Choice,
 }
 
@@ -30,12 +28,10 @@ impl Datapaths {
         &self.clients.provider
     }
 
-    /// The value for the `datapath` configuration key.
     pub(crate) fn config_value(&self) -> &str {
         &self.servers.name
     }
 
-    /// Sets the load generator's datapath in `options`.
     pub(crate) fn for_load(&self, options: ClientOptions) -> ClientOptions {
         ClientOptions {
             datapath: self.clients.name.clone(),
@@ -83,7 +79,7 @@ impl fmt::Display for Datapaths {
     }
 }
 
-/// A provider and the name that selected it, which differs from its own for `auto`.
+/// A provider and the name that selected it, which may be the alias `auto`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 struct Choice {
@@ -142,7 +138,6 @@ pub(crate) fn register_fake_xdp() {
     Provider::bypassing(Provider::XDP, |_| Ok(Provider::default())).register();
 }
 
-/// Datagram counts, summed over sockets and processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Datagrams {
     received: u64,
@@ -159,6 +154,7 @@ pub(crate) struct RingShare {
 }
 
 impl Datagrams {
+    /// Sums the `socket.*` datagram counters over all sockets.
     pub(crate) fn of<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
         let mut sum = Self::default();
         for CounterValue { name, value } in counters {
@@ -192,7 +188,7 @@ impl Datagrams {
     }
 
     pub(crate) fn ring_share(self) -> RingShare {
-        let share = |part: u64, all: u64| part as f64 / all.max(1) as f64;
+        let share = |part: u64, total: u64| part as f64 / total.max(1) as f64;
         RingShare {
             received: share(self.ring_received, self.received),
             transmitted: share(self.ring_transmitted, self.transmitted),
@@ -200,16 +196,17 @@ impl Datagrams {
     }
 }
 
-/// Fails unless `who` received most datagrams through rings. A bypass datapath silently falls back
+/// Fails unless `receiver` got most datagrams through rings. A bypass datapath silently falls back
 /// to sockets, which would mislabel the result.
 ///
-/// Sent datagrams prove nothing, because runs to a single receiver use the socket by design.
-pub(crate) fn expect_rings(who: &str, received_share: f64) -> Result<(), Failure> {
+/// Sent datagrams aren't checked, because a batch for a single destination uses the socket by
+/// design.
+pub(crate) fn expect_rings(receiver: &str, received_share: f64) -> Result<(), Failure> {
     if received_share >= RING_SHARE_MIN {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "{who} received only {:.0} % of the datagrams through rings",
+        "{receiver} received only {:.0} % of the datagrams through rings",
         received_share * 100.0
     ))
     .means("The run measured sockets instead of kernel bypass, so there is no result."))

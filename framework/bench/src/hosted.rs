@@ -16,7 +16,6 @@ use crate::network::{self, Hosts, Network};
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
 
-/// Checks for the tools that build the network.
 pub(crate) fn check_tools(link_mbit: Option<u32>) -> Result<(), Failure> {
     let mut tools = vec![("ip", "iproute2"), ("nsenter", "util-linux")];
     if link_mbit.is_some() {
@@ -63,7 +62,6 @@ pub(crate) fn start(
     })
 }
 
-/// Configures a cluster for the [`Network`], creating a key if needed.
 fn config(
     group: GroupArgs,
     placement: &PlacementArgs,
@@ -73,9 +71,9 @@ fn config(
     group.apply(&mut config, files);
 
     for entry in &mut config.nodes {
-        let at = |local: Address| Address::v4(network::address(entry.id), local.port());
-        entry.requests = at(entry.requests);
-        entry.peers = at(entry.peers);
+        let on_node_host = |local: Address| Address::v4(network::address(entry.id), local.port());
+        entry.requests = on_node_host(entry.requests);
+        entry.peers = on_node_host(entry.peers);
         entry.group_requests = None;
     }
 
@@ -94,21 +92,21 @@ fn config(
     Ok(config)
 }
 
-/// Builds the command that runs a node in its namespace. Only the id can vary between nodes, so
-/// each namespace gets a symlink in `directory` named after it.
+/// Builds the command that runs a node in its namespace. All nodes share a command template in
+/// which only `{id}` varies, so each namespace gets a symlink named after its node.
 fn node_command(
     service: &str,
     network: &Network,
     directory: &Path,
 ) -> Result<NodeCommand, Failure> {
-    let link = |id: &str| directory.join(format!("net-{id}"));
+    let link_path = |id: &str| directory.join(format!("net-{id}"));
     for (id, namespace) in network.namespaces() {
-        let link = link(&id.to_string());
+        let link = link_path(&id.to_string());
         std::os::unix::fs::symlink(namespace, &link)
             .map_err(|error| Failure::new(format!("cannot create {}: {error}", link.display())))?;
     }
 
-    let namespace = format!("--net={}", link("{id}").display());
+    let namespace = format!("--net={}", link_path("{id}").display());
     let executable = format!("/proc/{}/exe", std::process::id());
     let words = [
         "nsenter",

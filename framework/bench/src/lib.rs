@@ -95,23 +95,24 @@ pub fn command_with<S: Subcommands>() -> hovercraft_commands::Command {
     })
 }
 
-/// Hides the options that no installed workload reads, along with their examples.
 fn hide_unused_options(mut command: clap::Command) -> clap::Command {
     let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
     let unused: Vec<_> = options
         .get_arguments()
         .filter(|arg| !workloads().has_option(arg.get_id().as_str()))
         .collect();
-    let is_unused = |word: &str| {
-        word.starts_with("--") && unused.iter().any(|arg| arg.get_long() == Some(&word[2..]))
+    let is_unused_flag = |word: &str| {
+        word.strip_prefix("--")
+            .is_some_and(|long| unused.iter().any(|arg| arg.get_long() == Some(long)))
     };
     if let Some(help) = command.get_after_help().map(ToString::to_string) {
         let lines: Vec<_> = help
             .lines()
-            .filter(|line| !line.split(' ').any(is_unused))
+            .filter(|line| !line.split(' ').any(is_unused_flag))
             .collect();
         command = command.after_help(lines.join("\n"));
     }
+
     command.mut_args(|arg| {
         if unused.iter().any(|other| other.get_id() == arg.get_id()) {
             arg.hide(true)
@@ -153,9 +154,8 @@ fn prepare(directory: &Path) -> Result<(), Failure> {
         .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))
 }
 
-/// Atomically replaces a file, creating its directory if needed.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let write = || {
+    let write_and_rename = || {
         if let Some(directory) = path.parent() {
             trusted::create_directory(directory)?;
         }
@@ -163,7 +163,8 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
         trusted::write(&temporary, text)?;
         std::fs::rename(&temporary, path)
     };
-    write().map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
+    write_and_rename()
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Parses a duration of up to one day in seconds, such as `0.5` or `5`.
@@ -176,17 +177,18 @@ pub fn parse_seconds(text: &str) -> Result<Duration, String> {
 
 /// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.
 pub fn parse_rate(text: &str) -> Result<f64, String> {
-    let (number, unit) = if let Some(number) = text.strip_suffix(['k', 'K']) {
+    let (number, multiplier) = if let Some(number) = text.strip_suffix(['k', 'K']) {
         (number, 1e3)
     } else if let Some(number) = text.strip_suffix('M') {
         (number, 1e6)
     } else {
         (text, 1.0)
     };
+
     let rate = number
         .parse::<f64>()
         .ok()
-        .map(|number| number * unit)
+        .map(|number| number * multiplier)
         .filter(|rate| (1.0..=1e9).contains(rate));
     rate.ok_or_else(|| {
         "expected operations per second from 1 to 1000M, such as 500, 20k or 1.5M".to_owned()

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::placement::PlacementArgs;
 use crate::workload::{Part, Workload, WorkloadOptions, workloads};
 
-/// Each client needs a socket.
+/// Limited because each client needs a socket.
 const CLIENTS_MAX: u64 = 512;
 
 /// Command-line options for the load.

@@ -30,7 +30,7 @@ const AGGREGATOR_HOST: u16 = 102;
 
 const BRIDGE: &str = "switch";
 /// Interface group for the current cluster's bridge ports.
-const CLUSTER_PORTS: u32 = 1;
+const CLUSTER_PORT_GROUP: u32 = 1;
 
 /// Minimum burst size of a shaped link, in bytes.
 const BURST_MIN: u32 = 16 << 10;
@@ -57,8 +57,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Connects the hosts to the switch, limiting the nodes' links to `link_mbit` in each
-    /// direction. `clients` is the load generator's datapath.
+    /// Creates the hosts and connects them to the switch. `link_mbit` limits the nodes' links in
+    /// each direction, and `clients` is the load generator's datapath.
     pub(crate) fn new(
         hosts: Hosts,
         link_mbit: Option<u32>,
@@ -94,14 +94,14 @@ impl Network {
         Ok(network)
     }
 
-    /// Each node's id and the [path](Namespace::path) of its namespace.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = (u16, String)> {
         self.nodes
             .iter()
             .map(|(id, namespace)| (*id, namespace.path()))
     }
 
-    /// Runs `start` on the aggregator's host, if any, so that a spawned aggregator lands there.
+    /// Runs `start` on the aggregator's host, if any, so that an aggregator that it spawns inherits
+    /// that namespace.
     pub(crate) fn on_aggregator_host<T>(
         &self,
         start: impl FnOnce() -> Result<T, Failure>,
@@ -114,10 +114,10 @@ impl Network {
 
     /// Bytes carried so far by each node's link, with one entry per direction.
     pub(crate) fn carried(&self) -> Vec<u64> {
-        let mut file = &self.switch.devices;
-        let devices = file
+        let mut devices_file = &self.switch.devices;
+        let devices = devices_file
             .rewind()
-            .and_then(|()| io::read_to_string(file))
+            .and_then(|()| io::read_to_string(devices_file))
             .unwrap_or_default();
         self.nodes
             .keys()
@@ -136,18 +136,18 @@ impl Drop for Network {
         // The kernel would remove the ports along with their hosts, but too late for the next
         // cluster.
         if self.switch.namespace.enter().is_ok() {
-            _ = execute(&format!("ip link delete group {CLUSTER_PORTS}"));
+            _ = execute(&format!("ip link delete group {CLUSTER_PORT_GROUP}"));
         }
     }
 }
 
 /// The bridge and the load generator's hosts, which are reused across clusters.
 ///
-/// A process never detaches from an interface, so a new host for each run would leak its rings.
+/// A process never detaches its datapath from an interface, so a new load host for each run would
+/// leak rings.
 #[derive(Debug)]
 struct Switch {
     namespace: Namespace,
-    /// That namespace's `/proc/net/dev`.
     devices: File,
     socket_load: Namespace,
     /// Separate because an attached XDP program slows down the sockets on its interface.
@@ -155,6 +155,7 @@ struct Switch {
 }
 
 impl Switch {
+    /// Returns the process-wide switch, creating it on first use.
     fn shared() -> Result<&'static Self, Failure> {
         static SWITCH: OnceLock<Switch> = OnceLock::new();
         if let Some(switch) = SWITCH.get() {
@@ -176,7 +177,8 @@ impl Switch {
 
         let add_load_host = |number| {
             let host = add_host(&namespace, number, None)?;
-            // Clients don't join a group, and each flooded copy would cost its sender CPU time.
+            // Clients don't join a multicast group, and each flooded copy would cost its sender CPU
+            // time.
             execute(&format!(
                 "ip link set {} type bridge_slave mcast_flood off",
                 port(number)
@@ -196,7 +198,7 @@ impl Switch {
     fn add_cluster_host(&self, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
         let host = add_host(&self.namespace, number, link_mbit)?;
         execute(&format!(
-            "ip link set {} group {CLUSTER_PORTS}",
+            "ip link set {} group {CLUSTER_PORT_GROUP}",
             port(number)
         ))?;
         Ok(host)
@@ -226,12 +228,10 @@ pub(crate) const fn address(number: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 0, number as u8)
 }
 
-/// The name of a host's bridge port.
 fn port(number: u16) -> String {
     format!("n{number}")
 }
 
-/// Sets the address and multicast route in the current namespace.
 fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
     execute("ip link set lo up")?;
     execute(&format!("ip address add {address}/24 dev {INTERFACE}"))?;
@@ -239,7 +239,6 @@ fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
     execute(&format!("ip route add 224.0.0.0/4 dev {INTERFACE}"))
 }
 
-/// Limits the send rate of an interface in the current namespace.
 fn shape(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
     let Some(mbit) = mbit else {
         return Ok(());
@@ -252,7 +251,8 @@ fn shape(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
 
 /// The `tc` arguments for a link. Bursts cover at least 1 ms to compensate for late timers.
 fn token_bucket(mbit: u32) -> String {
-    let burst = (mbit * 1000 / 8).max(BURST_MIN);
+    let bytes_per_ms = mbit * 1000 / 8;
+    let burst = bytes_per_ms.max(BURST_MIN);
     format!(
         "tbf rate {mbit}mbit burst {burst} limit {}",
         burst * QUEUE_BURSTS
@@ -261,14 +261,16 @@ fn token_bucket(mbit: u32) -> String {
 
 /// Parses an interface's received and sent bytes from `/proc/net/dev`.
 fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
+    const RECEIVED_BYTES_COLUMN: usize = 0;
+    const SENT_BYTES_COLUMN: usize = 8;
+
     let counters = devices
         .lines()
         .find_map(|line| line.trim_start().strip_prefix(interface)?.strip_prefix(':'))?;
     let column = |index| counters.split_ascii_whitespace().nth(index)?.parse().ok();
-    Some([column(0)?, column(8)?])
+    Some([column(RECEIVED_BYTES_COLUMN)?, column(SENT_BYTES_COLUMN)?])
 }
 
-/// Parses the UDP `InDatagrams` counter from `/proc/net/snmp`.
 fn udp_received(snmp: &str) -> Option<u64> {
     // The first matching line is the header.
     let values = snmp
@@ -287,13 +289,13 @@ fn execute(line: &str) -> Result<(), Failure> {
         .process_group(0)
         .output();
 
-    let why = match output {
+    let reason = match output {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
     Err(Failure::new(format!(
-        "cannot build the network of the nodes: `{line}` failed: {why}"
+        "cannot build the network of the nodes: `{line}` failed: {reason}"
     ))
     .todo("Check that the kernel has the bridge, veth and sch_tbf modules."))
 }
@@ -330,7 +332,6 @@ impl Namespace {
             .map_err(|error| forbidden("open", &error))
     }
 
-    /// Moves the calling thread into a new namespace.
     fn enter_new() -> Result<Self, Failure> {
         enter_namespace(None).map_err(|error| forbidden("create", &error))?;
         Self::current()

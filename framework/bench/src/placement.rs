@@ -7,8 +7,8 @@ use hovercraft_commands::output::Failure;
 use hovercraft_measure::generator::Options;
 use hovercraft_platform::{has_linux, thread};
 
-/// The most cores that the system can address.
 const CORES_MAX: usize = 1024;
+const DEFAULT_SPIN_US: u64 = 20;
 
 /// Where and how the nodes and the load run.
 #[derive(clap::Args, Clone, Debug)]
@@ -72,7 +72,7 @@ impl PlacementArgs {
         let default_us = if shares_one_core || !has_linux() {
             0
         } else {
-            20
+            DEFAULT_SPIN_US
         };
         Duration::from_micros(self.spin_us.unwrap_or(default_us))
     }
@@ -89,9 +89,8 @@ impl PlacementArgs {
         })
     }
 
-    /// Pins everything to the nodes' first core.
     pub(crate) fn on_one_core(&self) -> Self {
-        let first = match self.nodes().first() {
+        let first_core = match self.nodes().first() {
             Some(&core) => core,
             None => thread::cores()
                 .ok()
@@ -99,7 +98,7 @@ impl PlacementArgs {
                 .unwrap_or(0),
         };
         Self {
-            pin: Some(Cores(vec![first])),
+            pin: Some(Cores(vec![first_core])),
             pin_nodes: None,
             pin_load: None,
             spin_us: None,
@@ -109,7 +108,7 @@ impl PlacementArgs {
 
     /// Describes the placement in one line.
     pub fn describe(&self) -> String {
-        let name = |cores: &[usize]| {
+        let describe_cores = |cores: &[usize]| {
             let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
             if cores.is_empty() {
                 "any core".to_owned()
@@ -118,8 +117,8 @@ impl PlacementArgs {
             }
         };
 
-        let nodes = name(&self.nodes());
-        let load = name(&self.load());
+        let nodes = describe_cores(&self.nodes());
+        let load = describe_cores(&self.load());
         let spin = self.spin().as_micros();
         let priority = if self.realtime {
             " with real-time priority"
@@ -134,6 +133,7 @@ impl PlacementArgs {
     }
 }
 
+/// Parses a list of cores and ranges, such as `0,2-3`.
 fn parse_cores(text: &str) -> Result<Cores, String> {
     let invalid = || format!("{text:?} is not a list of cores; expected one such as 0, 0-1 or 0,2");
     let mut cores = Vec::new();

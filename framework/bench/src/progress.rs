@@ -7,10 +7,8 @@ use hovercraft_commands::output::{grouped, tell_progress, terminal_width};
 use hovercraft_commands::processes::Events;
 use hovercraft_measure::generator::Observer;
 
-/// The default length.
-const STEPS: u64 = 1000;
-/// Width in characters.
-const WIDTH: u64 = 32;
+const DEFAULT_STEPS: u64 = 1000;
+const WIDTH_CHARS: u64 = 32;
 
 /// A progress bar on stderr, shared by its clones and hidden unless stderr is a terminal.
 #[derive(Clone, Debug)]
@@ -32,7 +30,7 @@ pub fn bar(name: impl Into<String>) -> ProgressBar {
     let state = State {
         name: name.into(),
         position: 0,
-        length: STEPS,
+        length: DEFAULT_STEPS,
         message: String::new(),
     };
     ProgressBar {
@@ -58,7 +56,7 @@ impl ProgressBar {
 
     /// Sets the completed fraction, from 0 to 1.
     pub fn set_share(&self, share: f64) {
-        self.set_position((share * STEPS as f64) as u64);
+        self.set_position((share * DEFAULT_STEPS as f64) as u64);
     }
 
     /// Advances the bar by one step.
@@ -78,11 +76,12 @@ impl ProgressBar {
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    /// Applies `modify` to the state and redraws the bar.
+    fn change(&self, modify: impl FnOnce(&mut State)) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut state);
+        modify(&mut state);
         if self.is_visible {
-            // A wrapped line couldn't be erased again.
+            // Truncate the line, because a wrapped line can't be erased.
             let line: String = state
                 .line()
                 .chars()
@@ -97,9 +96,9 @@ impl State {
     fn line(&self) -> String {
         let position = self.position.min(self.length);
         let length = self.length.max(1);
-        let full = "=".repeat((position * WIDTH / length) as usize);
+        let filled = "=".repeat((position * WIDTH_CHARS / length) as usize);
         format!(
-            "{} [{full:<32}] {:>3} % {}",
+            "{} [{filled:<32}] {:>3} % {}",
             self.name,
             position * 100 / length,
             self.message

@@ -14,7 +14,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{Costs, GroupArgs, System, Traffic};
-use super::trial::{Bench, Trial, UNCERTAIN, marked};
+use super::trial::{Bench, Trial, UNCERTAIN_FOOTNOTE, marked};
 
 /// Measure one system under one load: latency, throughput and cost per operation.
 ///
@@ -217,28 +217,28 @@ fn print_latency(trial: &Trial) {
 
     say(table);
     if !trial.usable {
-        say(UNCERTAIN);
+        say(UNCERTAIN_FOOTNOTE);
     }
 }
 
 fn print_costs(costs: &Costs) {
-    let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2} µs"));
+    let format_us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2} µs"));
     say(format_args!(
         "cost         CPU time per operation: leader {}, busiest node {}, aggregator {}, total {}",
-        us(costs.leader_us),
-        us(costs.busiest_us),
-        us(costs.aggregator_us),
-        us(costs.all_us)
+        format_us(costs.leader_us),
+        format_us(costs.busiest_us),
+        format_us(costs.aggregator_us),
+        format_us(costs.all_us)
     ));
 
-    let number = |number: Option<f64>| {
+    let format_number = |number: Option<f64>| {
         number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"))
     };
     say(format_args!(
         "batches      {} requests per batch; {} Appends and {} acknowledgements per operation",
-        number(costs.batch),
-        number(costs.appends),
-        number(costs.acks)
+        format_number(costs.batch),
+        format_number(costs.appends),
+        format_number(costs.acks)
     ));
 
     let mut table = Table::new(&[

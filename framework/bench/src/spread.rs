@@ -3,7 +3,6 @@
 use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
-/// A median and range.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct Spread {
     pub(crate) median: f64,

@@ -26,11 +26,10 @@ use super::placement::PlacementArgs;
 
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Prefix of the counters for receive buffer overflows.
-const KERNEL_DROPS: &str = "socket.datagrams_dropped_kernel.";
+const KERNEL_DROPS_PREFIX: &str = "socket.datagrams_dropped_kernel.";
 
 /// The same snapshot interval as outside benchmarks.
-const SNAPSHOT_MIB: u16 = 512;
+const DEFAULT_SNAPSHOT_MIB: u16 = 512;
 
 /// Options for the cluster that a benchmark starts.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +47,7 @@ pub struct GroupArgs {
     #[arg(
         long,
         value_name = "MIB",
-        default_value_t = SNAPSHOT_MIB,
+        default_value_t = DEFAULT_SNAPSHOT_MIB,
         value_parser = clap::value_parser!(u16).range(1..)
     )]
     pub snapshot_mib: u16,
@@ -58,10 +57,8 @@ pub struct GroupArgs {
     /// Use the `portable` datapath, which never spins, for nodes and load.
     #[arg(long)]
     pub(crate) portable: bool,
-    /// How the leader chooses the node that answers a request.
     #[arg(skip)]
     pub(crate) replier_choice: ReplierChoice,
-    /// The `limits.memory_bytes` configuration key.
     #[arg(skip)]
     pub(crate) memory_bytes: Option<usize>,
 }
@@ -73,7 +70,7 @@ impl GroupArgs {
             mode,
             nodes: Some(nodes),
             durability,
-            snapshot_mib: SNAPSHOT_MIB,
+            snapshot_mib: DEFAULT_SNAPSHOT_MIB,
             insecure: false,
             portable: false,
             replier_choice: ReplierChoice::default(),
@@ -122,7 +119,6 @@ impl GroupArgs {
         Ok((config, ports))
     }
 
-    /// Applies every option except the number of nodes.
     pub(super) fn apply(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
         config.durability = Some(self.durability.into());
@@ -165,7 +161,7 @@ impl System {
         }
     }
 
-    /// Wraps a cluster that we started with the workload's service.
+    /// Wraps a cluster that we started, which must run the workload's service.
     pub(crate) fn own(
         cluster: LocalCluster,
         placement: &PlacementArgs,
@@ -194,6 +190,7 @@ impl System {
         self
     }
 
+    /// Targets the running cluster that the configuration at `path` describes.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
         let name = format!(
@@ -213,7 +210,6 @@ impl System {
         })
     }
 
-    /// A plain R2P2 server, without sessions.
     pub(crate) fn plain(address: Address, timeout: Duration) -> Self {
         Self {
             name: format!("R2P2 server {address}"),
@@ -249,18 +245,18 @@ impl System {
         };
 
         // Read CPU times first, because they must line up with `answered`.
-        let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let times = own
+        let local_nodes = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
+        let cpu_times = local_nodes
             .filter_map(|(id, node)| Some((*id, process::cpu_time(node.pid()).ok()?)))
             .collect();
-        let aggregator = self
+        let aggregator_cpu_time = self
             .cluster
             .as_ref()
-            .and_then(|cluster| cluster.aggregator.as_ref());
-        let aggregator = aggregator.and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
+            .and_then(|cluster| cluster.aggregator.as_ref())
+            .and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
 
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        // Even if the load bypasses the kernel, a status request mustn't set up rings
+        // Don't use the load's options: on a bypass datapath, a status request would set up rings
         // mid-measurement.
         let options = self
             .cluster
@@ -280,15 +276,17 @@ impl System {
             answered,
             leader,
             ids,
-            times,
-            aggregator,
+            cpu_times,
+            aggregator_cpu_time,
             reports,
         }
     }
 
     pub(crate) fn node_at(&self, address: Address) -> Option<NodeId> {
         let nodes = &self.target.cluster()?.nodes;
-        let (id, _) = nodes.iter().find(|(_, at)| *at == address)?;
+        let (id, _) = nodes
+            .iter()
+            .find(|(_, node_address)| *node_address == address)?;
         Some(*id)
     }
 
@@ -300,7 +298,7 @@ impl System {
     }
 }
 
-/// Returns `None` if interrupted.
+/// Starts a local cluster and waits until it's ready. Returns `None` if interrupted.
 pub(super) fn start_cluster(
     group: GroupArgs,
     node: NodeCommand,
@@ -317,7 +315,6 @@ pub(super) fn start_cluster(
     Ok(cluster.wait_ready(events)?.map(|_| cluster))
 }
 
-/// A cluster's name in tables and charts.
 pub(super) fn name(config: &ClusterConfig) -> String {
     let mut name = config.mode.name().to_owned();
     if config.fan_out == FanOut::Unicast {
@@ -342,16 +339,14 @@ pub(super) fn name(config: &ClusterConfig) -> String {
     name
 }
 
-/// A snapshot of the nodes' resource usage and counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {
     answered: u64,
     leader: Option<u16>,
     ids: Vec<u16>,
-    /// CPU times of the nodes that we started.
-    times: BTreeMap<u16, Duration>,
-    /// The aggregator's CPU time, if we started one.
-    aggregator: Option<Duration>,
+    /// Only for the processes that we started.
+    cpu_times: BTreeMap<u16, Duration>,
+    aggregator_cpu_time: Option<Duration>,
     /// Only from the nodes that answered in time.
     reports: Vec<StatusReport>,
 }
@@ -367,9 +362,8 @@ pub(crate) struct Costs {
     pub(crate) all_us: Option<f64>,
     /// Mean number of requests per batch at the leader.
     pub(crate) batch: Option<f64>,
-    /// Appends sent by the leader.
+    /// Appends and acknowledgements are counted at the leader.
     pub(crate) appends: Option<f64>,
-    /// Acknowledgements received by the leader.
     pub(crate) acks: Option<f64>,
     pub(crate) nodes: Vec<NodeCosts>,
 }
@@ -400,8 +394,8 @@ impl Traffic {
     fn new(activity: &Activity, operations: u64) -> Self {
         let per_operation = |amount: u64| amount as f64 / operations as f64;
         let sum = |prefix| per_operation(activity.increase_of_all(&[prefix]));
-        let kernel_drops = if activity.has(KERNEL_DROPS) {
-            Some(activity.increase_of_all(&[KERNEL_DROPS]))
+        let kernel_drops = if activity.has(KERNEL_DROPS_PREFIX) {
+            Some(activity.increase_of_all(&[KERNEL_DROPS_PREFIX]))
         } else {
             None
         };
@@ -418,7 +412,7 @@ impl Traffic {
 }
 
 impl Usage {
-    /// `None` if no operation completed since `before`.
+    /// Computes the costs per operation, or `None` if none was answered since `before`.
     pub(crate) fn since(&self, before: &Self) -> Option<Costs> {
         let operations = self
             .answered
@@ -429,23 +423,27 @@ impl Usage {
             Some(now?.saturating_sub(*then?).as_nanos() as f64 / 1e3 / operations as f64)
         };
 
-        let aggregator_us = us_per_operation(self.aggregator.as_ref(), before.aggregator.as_ref());
+        let aggregator_us = us_per_operation(
+            self.aggregator_cpu_time.as_ref(),
+            before.aggregator_cpu_time.as_ref(),
+        );
         let node_costs = |&node: &u16| NodeCosts {
             node,
             leads: self.leader == Some(node),
-            us: us_per_operation(self.times.get(&node), before.times.get(&node)),
+            us: us_per_operation(self.cpu_times.get(&node), before.cpu_times.get(&node)),
             traffic: self
                 .activity(before, node)
                 .map(|activity| Traffic::new(&activity, operations)),
         };
         let nodes: Vec<NodeCosts> = self.ids.iter().map(node_costs).collect();
         let leader = self.leader.and_then(|leader| self.activity(before, leader));
-        let of_leader = |name| leader.as_ref().map(|leader| leader.increase(name));
-        let batches = of_leader("node.batches_proposed").filter(|batches| *batches > 0);
-        let appends = of_leader("node.appends_shared").zip(of_leader("node.appends_unicast"));
+        let leader_increase = |name| leader.as_ref().map(|leader| leader.increase(name));
+        let batches = leader_increase("node.batches_proposed").filter(|batches| *batches > 0);
+        let appends =
+            leader_increase("node.appends_shared").zip(leader_increase("node.appends_unicast"));
 
-        let times: Option<Vec<f64>> = nodes.iter().map(|node| node.us).collect();
-        let times = times.filter(|times| !times.is_empty());
+        let node_us: Option<Vec<f64>> = nodes.iter().map(|node| node.us).collect();
+        let node_us = node_us.filter(|node_us| !node_us.is_empty());
 
         Some(Costs {
             operations,
@@ -453,21 +451,21 @@ impl Usage {
                 .iter()
                 .find(|node| node.leads)
                 .and_then(|node| node.us),
-            busiest_us: times
+            busiest_us: node_us
                 .as_ref()
-                .map(|times| times.iter().copied().fold(0.0, f64::max)),
+                .map(|node_us| node_us.iter().copied().fold(0.0, f64::max)),
             aggregator_us,
-            all_us: times.map(|times| times.iter().chain(&aggregator_us).sum()),
-            batch: of_leader("node.requests_ordered")
+            all_us: node_us.map(|node_us| node_us.iter().chain(&aggregator_us).sum()),
+            batch: leader_increase("node.requests_ordered")
                 .zip(batches)
-                .map(|(all, batches)| all as f64 / batches as f64),
+                .map(|(requests, batches)| requests as f64 / batches as f64),
             appends: appends.map(|(shared, unicast)| per_operation(shared + unicast)),
-            acks: of_leader("node.acks_received").map(per_operation),
+            acks: leader_increase("node.acks_received").map(per_operation),
             nodes,
         })
     }
 
-    /// `None` unless the node reported in both readings.
+    /// Pairs the node's two status reports, or returns `None` if either is missing.
     fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
         let report = |usage: &Self| {
             usage
@@ -508,8 +506,8 @@ mod tests {
             answered,
             leader: Some(1),
             ids: vec![1, 2],
-            aggregator: Some(Duration::from_nanos(nanos / 4)),
-            times: BTreeMap::from([
+            aggregator_cpu_time: Some(Duration::from_nanos(nanos / 4)),
+            cpu_times: BTreeMap::from([
                 (1, Duration::from_nanos(nanos)),
                 (2, Duration::from_nanos(2 * nanos)),
             ]),

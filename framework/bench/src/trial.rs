@@ -23,8 +23,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The duration for a load that isn't limited by time.
 pub const ENDLESS: Duration = Duration::from_secs(86_400);
 
-/// The footnote for [`marked`] values.
-pub(crate) const UNCERTAIN: &str = "~ uncertain: measured in a run that failed a check";
+/// The footnote for uncertain values.
+pub(crate) const UNCERTAIN_FOOTNOTE: &str = "~ uncertain: measured in a run that failed a check";
 
 /// Parameters shared by all runs on a system.
 pub struct Bench<'a> {
@@ -46,7 +46,6 @@ pub struct Trial {
     pub(crate) usable: bool,
     /// Why the run is not usable.
     pub reasons: Vec<String>,
-    /// Runs made, including this one.
     pub(crate) attempts: u32,
     /// Replies per second.
     pub rate: f64,
@@ -68,7 +67,6 @@ pub struct Trial {
     pub(crate) client: generator::Counts,
     /// The load generator's CPU time per operation.
     pub(crate) load_us: f64,
-    /// Each node's share of the replies.
     pub(crate) replies: Vec<(String, f64)>,
     pub(crate) costs: Option<Costs>,
 }
@@ -78,8 +76,8 @@ impl Bench<'_> {
     pub fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
         let (_, workload) = self.load.workload()?;
         let load = self.load;
-        let fill = |part| workload.fill(&load.operations, load.part(part));
-        if fill(0).is_none() {
+        let fill_requests = |part| workload.fill(&load.operations, load.part(part));
+        if fill_requests(0).is_none() {
             return Ok(());
         }
 
@@ -92,8 +90,9 @@ impl Bench<'_> {
             silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };
-        let requests =
-            |part| fill(part).expect("`fill` returned early for workloads without records");
+        let requests = |part| {
+            fill_requests(part).expect("`fill` returned early for workloads without records")
+        };
         let mut watch = Watch {
             bar: bar.clone(),
             events: self.events,
@@ -125,7 +124,7 @@ impl Bench<'_> {
         &self,
         system: &System,
         pace: Pace,
-        attempts: u32,
+        attempts_max: u32,
         bar: &ProgressBar,
     ) -> Result<Trial, Failure> {
         let mut attempt = 1;
@@ -134,7 +133,7 @@ impl Bench<'_> {
                 attempts: attempt,
                 ..self.once(system, pace, bar, attempt, &mut || {})?
             };
-            if trial.usable || attempt >= attempts {
+            if trial.usable || attempt >= attempts_max {
                 return Ok(trial);
             }
             bar.set_message(format!("repeating: {}", trial.reasons.join("; ")));
@@ -155,10 +154,10 @@ impl Bench<'_> {
         // Reseed each attempt, because the same schedule could fail the same way.
         options.seed = options.seed.wrapping_add(u64::from(attempt) << 32);
 
-        let usages: RefCell<Vec<Usage>> = RefCell::default();
+        let readings: RefCell<Vec<Usage>> = RefCell::default();
         let on_boundary = |answered| {
             at_boundary();
-            usages.borrow_mut().push(system.usage(answered));
+            readings.borrow_mut().push(system.usage(answered));
         };
         let mut watch = Watch {
             bar: bar.clone(),
@@ -171,13 +170,14 @@ impl Bench<'_> {
         let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
 
         drop(watch);
-        let costs = match &usages.into_inner()[..] {
+        let costs = match &readings.into_inner()[..] {
             [before, after] => after.since(before),
             _ => None,
         };
         Ok(self.trial(system, pace, report, costs))
     }
 
+    /// Judges the generator's `report` and summarizes it as a trial.
     fn trial(&self, system: &System, pace: Pace, report: Report, costs: Option<Costs>) -> Trial {
         let Report {
             measured,
@@ -194,7 +194,7 @@ impl Bench<'_> {
 
         let total = &measured.total;
         let reply_count = replies.values().sum::<u64>().max(1) as f64;
-        let name = |address| {
+        let replier_name = |address| {
             system
                 .node_at(address)
                 .map_or_else(|| address.to_string(), |node| format!("n{}", node.0))
@@ -223,7 +223,7 @@ impl Bench<'_> {
             load_us: cpu_time.as_nanos() as f64 / 1e3 / total.completed.max(1) as f64,
             replies: replies
                 .into_iter()
-                .map(|(address, count)| (name(address), count as f64 / reply_count))
+                .map(|(address, count)| (replier_name(address), count as f64 / reply_count))
                 .collect(),
             costs,
             verdict,
@@ -231,7 +231,7 @@ impl Bench<'_> {
     }
 
     fn options(&self, system: &System, pace: Pace) -> Options {
-        // We may be overloading our own cluster on purpose.
+        // Silence is expected if we overload our own cluster on purpose.
         let silence_max = if system.is_own() {
             None
         } else {
@@ -251,13 +251,13 @@ pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
     format!("{}{latency:.digits$}", if is_uncertain { "~" } else { "" })
 }
 
-/// The trials whose latencies a report shows.
 pub(super) struct Shown<'a> {
     pub(super) trials: Vec<&'a Trial>,
     pub(super) is_uncertain: bool,
 }
 
-/// Selects the usable trials or, failing that, all that measured an operation.
+/// Selects the trials whose latencies to report: the usable ones or, failing that, all that
+/// measured an operation.
 pub(super) fn shown(trials: &[Trial]) -> Shown<'_> {
     let is_uncertain = !trials.iter().any(|trial| trial.usable);
     let trials = trials
@@ -290,7 +290,7 @@ pub(super) fn class_table<'a>(
         }
 
         for (class, rounds) in classes {
-            // A percentile needs at least one operation above it.
+            // A percentile is shown only if at least one operation lies above it.
             let cell = |count_min, value: fn(&Summary) -> f64| {
                 let values: Vec<f64> = rounds
                     .iter()

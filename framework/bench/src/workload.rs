@@ -126,7 +126,6 @@ pub struct WorkloadOptions {
 }
 
 const RECORDS_MAX: u64 = 10_000_000;
-/// The default `--value-size`. The YCSB workloads have their own.
 const VALUE_SIZE: usize = 24;
 
 impl Default for WorkloadOptions {
@@ -175,16 +174,14 @@ static WORKLOADS: OnceLock<Workloads> = OnceLock::new();
 
 /// Returns the installed workloads.
 pub fn workloads() -> &'static Workloads {
-    // An embedding application defines its commands before installing any, and unit tests never do.
+    // An embedding application defines its commands before installing workloads, and unit tests
+    // install none.
     static EMPTY: LazyLock<Workloads> = LazyLock::new(Workloads::default);
     WORKLOADS.get().unwrap_or_else(|| &EMPTY)
 }
 
 impl Workloads {
-    /// Installs these workloads for the whole process.
-    ///
-    /// # Panics
-    /// Panics if called twice.
+    /// Installs these workloads for the whole process. Panics if called twice.
     pub fn install(self) {
         assert!(
             WORKLOADS.set(self).is_ok(),
@@ -239,7 +236,7 @@ impl Workload for RandomWorkload {
     }
 }
 
-/// Unlike `parse_share`, accepts 100%.
+/// Like `parse_share`, but also accepts 100%.
 fn parse_whole_share(text: &str) -> Result<f64, String> {
     if matches!(text.trim(), "1" | "100%") {
         Ok(1.0)
@@ -249,18 +246,20 @@ fn parse_whole_share(text: &str) -> Result<f64, String> {
 }
 
 fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
-    let number = |text: &str| match text.trim().parse::<f64>() {
+    let parse_us = |text: &str| match text.trim().parse::<f64>() {
         Ok(us) if (0.0..=100_000.0).contains(&us) => Ok(us),
         _ => Err(format!("{text:?} is not a time in µs from 0 to 100000")),
     };
     match text.split_once(':') {
-        None => Ok(ServiceTime::Fixed { us: number(text)? }),
-        Some(("fixed", us)) => Ok(ServiceTime::Fixed { us: number(us)? }),
-        Some(("exp", us)) => Ok(ServiceTime::Exponential { us: number(us)? }),
+        None => Ok(ServiceTime::Fixed {
+            us: parse_us(text)?,
+        }),
+        Some(("fixed", us)) => Ok(ServiceTime::Fixed { us: parse_us(us)? }),
+        Some(("exp", us)) => Ok(ServiceTime::Exponential { us: parse_us(us)? }),
         Some(("bimodal", rest)) => match rest.split(',').collect::<Vec<_>>()[..] {
             [us, long_us, share] => Ok(ServiceTime::Bimodal {
-                us: number(us)?,
-                long_us: number(long_us)?,
+                us: parse_us(us)?,
+                long_us: parse_us(long_us)?,
                 share: hovercraft_commands::command::parse_share(share)?,
             }),
             _ => Err("expected bimodal:SHORT,LONG,SHARE, such as bimodal:1,100,10%".to_owned()),

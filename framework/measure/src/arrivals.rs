@@ -20,21 +20,17 @@ pub enum Process {
 #[derive(Debug)]
 pub struct Arrivals {
     process: Process,
-    /// Mean gap in nanoseconds.
-    mean: f64,
-    /// The next due time in nanoseconds, fractional so that the rate stays exact.
-    next: f64,
+    mean_gap_ns: f64,
+    /// Fractional, so that the rate stays exact.
+    next_due_ns: f64,
     rng: SmallRng,
 }
 
 impl Arrivals {
-    /// Creates one of `parts` schedules that together run at `rate` operations per second.
+    /// Creates schedule number `part` of `parts`, which together run at `rate` operations per
+    /// second. Panics unless `rate` is positive and finite, and `part < parts`.
     ///
-    /// This works because Poisson processes add up to a Poisson process, and fixed schedules are
-    /// staggered.
-    ///
-    /// # Panics
-    /// Panics unless `rate` is positive and finite, and `part < parts`.
+    /// Poisson schedules add up to a Poisson process, and fixed schedules are staggered.
     pub fn new(
         process: Process,
         rate: f64,
@@ -49,40 +45,40 @@ impl Arrivals {
         );
         assert!(part < parts, "part {part} of {parts} does not exist");
 
-        let mean = 1e9 * parts as f64 / rate;
+        let mean_gap_ns = 1e9 * parts as f64 / rate;
         let mut arrivals = Self {
             process,
-            mean,
-            next: start.as_nanos() as f64,
+            mean_gap_ns,
+            next_due_ns: start.as_nanos() as f64,
             rng: SmallRng::seed_from_u64(seed ^ part as u64),
         };
-        arrivals.next += match process {
+        arrivals.next_due_ns += match process {
             Process::Poisson => arrivals.gap(),
-            Process::Fixed => mean * (part + 1) as f64 / parts as f64,
+            Process::Fixed => mean_gap_ns * (part + 1) as f64 / parts as f64,
         };
         arrivals
     }
 
     /// Returns when the next operation is due.
     pub fn due(&self) -> Instant {
-        Instant::from_nanos(self.next as u64)
+        Instant::from_nanos(self.next_due_ns as u64)
     }
 
     /// Returns the mean gap within this part of the schedule.
     pub fn mean_gap(&self) -> Duration {
-        Duration::from_nanos(self.mean as u64)
+        Duration::from_nanos(self.mean_gap_ns as u64)
     }
 
     /// Advances to the next operation.
     pub fn advance(&mut self) {
-        self.next += self.gap();
+        self.next_due_ns += self.gap();
     }
 
     fn gap(&mut self) -> f64 {
         match self.process {
             // 1 - [0, 1) is never 0, so the logarithm is finite.
-            Process::Poisson => -self.mean * (1.0 - self.rng.random::<f64>()).ln(),
-            Process::Fixed => self.mean,
+            Process::Poisson => -self.mean_gap_ns * (1.0 - self.rng.random::<f64>()).ln(),
+            Process::Fixed => self.mean_gap_ns,
         }
     }
 }

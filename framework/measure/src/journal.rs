@@ -77,6 +77,7 @@ impl Requests for Recorded {
         }
     }
 
+    /// Records the reply time, and whether the increment was or may have been executed.
     fn ended(&mut self, ended: &Ended<'_>) {
         let increment = match ended.result {
             Ok(body) => {
@@ -114,7 +115,7 @@ impl Requests for Recorded {
     }
 }
 
-/// Any other error points to a mistake in the benchmark's setup.
+/// Whether an injected fault can explain `error`. Any other error points to a mistake in the setup.
 fn is_caused_by_faults(error: &CallError) -> bool {
     let is_transient = matches!(
         error.kind(),
@@ -125,14 +126,14 @@ fn is_caused_by_faults(error: &CallError) -> bool {
 
 impl Drop for Recorded {
     fn drop(&mut self) {
-        let mut all = self
+        let mut shared = self
             .journal
             .0
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        all.answered.append(&mut self.entries.answered);
-        all.increments.append(&mut self.entries.increments);
-        all.wrong = all.wrong.take().or(self.entries.wrong.take());
+        shared.answered.append(&mut self.entries.answered);
+        shared.increments.append(&mut self.entries.increments);
+        shared.wrong = shared.wrong.take().or(self.entries.wrong.take());
     }
 }
 

@@ -13,6 +13,8 @@ pub enum Finding {
 
 /// A safety limit that typical searches never reach.
 const TRIES_MAX: usize = 40;
+/// The limit while no rate has met the SLO.
+const BACK_OFF_TRIES_MAX: usize = TRIES_MAX / 4;
 
 /// A search in progress. Measure at [`Search::next`] and pass the result to [`Search::found`].
 #[derive(Debug)]
@@ -20,18 +22,15 @@ pub struct Search {
     next: Option<f64>,
     factor: f64,
     precision: f64,
-    met: Option<f64>,
-    missed: Option<f64>,
-    unusable: usize,
+    highest_met: Option<f64>,
+    lowest_missed: Option<f64>,
+    unusable_streak: usize,
     tries: usize,
 }
 
 impl Search {
-    /// Starts at `first` and multiplies by `factor` until the SLO is missed, then bisects down to a
-    /// relative width of `precision`.
-    ///
-    /// # Panics
-    /// Panics unless `first > 0`, `factor > 1` and `precision > 0`.
+    /// Starts at `first > 0` and multiplies by `factor > 1` until the SLO is missed, then bisects
+    /// down to a relative width of `precision > 0`. Panics on other values.
     pub fn new(first: f64, factor: f64, precision: f64) -> Self {
         assert!(
             first > 0.0 && factor > 1.0 && precision > 0.0,
@@ -41,9 +40,9 @@ impl Search {
             next: Some(first),
             factor,
             precision,
-            met: None,
-            missed: None,
-            unusable: 0,
+            highest_met: None,
+            lowest_missed: None,
+            unusable_streak: 0,
             tries: 0,
         }
     }
@@ -60,33 +59,33 @@ impl Search {
         self.tries += 1;
         match finding {
             Finding::Met => {
-                self.met = Some(rate);
-                self.unusable = 0;
+                self.highest_met = Some(rate);
+                self.unusable_streak = 0;
             }
-            Finding::Missed => self.missed = Some(rate),
+            Finding::Missed => self.lowest_missed = Some(rate),
             // One invalid run may be chance, but two in a row mean the rate is too high.
             Finding::Unusable => {
-                self.unusable += 1;
-                if self.unusable >= 2 || self.missed.is_some() {
-                    self.missed = Some(rate);
+                self.unusable_streak += 1;
+                if self.unusable_streak >= 2 || self.lowest_missed.is_some() {
+                    self.lowest_missed = Some(rate);
                 }
             }
         }
 
-        self.next = match (self.met, self.missed) {
+        self.next = match (self.highest_met, self.lowest_missed) {
             _ if self.tries >= TRIES_MAX => None,
             (_, None) => Some(rate * self.factor),
             (Some(met), Some(missed)) if missed / met <= 1.0 + self.precision => None,
             (Some(met), Some(missed)) => Some(f64::midpoint(met, missed)),
             // Even the first rate was too high, so back off a limited number of times.
-            (None, Some(missed)) if self.tries < TRIES_MAX / 4 => Some(missed / self.factor),
+            (None, Some(missed)) if self.tries < BACK_OFF_TRIES_MAX => Some(missed / self.factor),
             (None, Some(_)) => None,
         };
     }
 
     /// Returns the highest rate that met the SLO.
     pub fn knee(&self) -> Option<f64> {
-        self.met
+        self.highest_met
     }
 }
 

@@ -67,15 +67,15 @@ impl Latencies {
 
     /// Summarizes the histogram.
     pub fn summary(&self) -> Summary {
-        let us = |share| self.quantile(share).as_nanos() as f64 / 1e3;
+        let quantile_us = |share| self.quantile(share).as_nanos() as f64 / 1e3;
         Summary {
             count: self.count(),
             mean_us: self.0.mean() / 1e3,
-            p50_us: us(0.5),
-            p90_us: us(0.9),
-            p99_us: us(0.99),
-            p999_us: us(0.999),
-            max_us: us(1.0),
+            p50_us: quantile_us(0.5),
+            p90_us: quantile_us(0.9),
+            p99_us: quantile_us(0.99),
+            p999_us: quantile_us(0.999),
+            max_us: quantile_us(1.0),
         }
     }
 
@@ -91,8 +91,8 @@ impl Latencies {
     }
 }
 
-/// Batches consecutive equal durations into one histogram update. They're common, because the
-/// operations in a bundle start and end together.
+/// Batches consecutive equal durations into one histogram update. Equal durations are common,
+/// because the operations in a bundle start and end together.
 #[derive(Debug, Default)]
 pub(super) struct Run {
     nanos: u64,
@@ -100,7 +100,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Extends the run, flushing it to `latencies` first if the duration differs.
+    /// Counts a duration, first flushing the pending ones to `latencies` if they differ.
     #[inline]
     pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {
         let nanos = end.as_nanos().saturating_sub(begin.as_nanos());

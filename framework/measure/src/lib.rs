@@ -1,20 +1,11 @@
 //! Load generation, latency measurement, and statistical validation of the results.
 //!
-//! This crate holds the per-request code of `hovercraft bench`. Most modules are sans-IO, taking
-//! time, seeds and samples as arguments:
-//! - [`arrivals`] and [`load`] schedule operations.
-//! - [`operations`] and [`popularity`] choose each operation and its record.
-//! - [`random_requests`] serves services that have no workload of their own.
-//! - [`service_time`] sets how long a synthetic operation computes.
-//! - [`latencies`] and [`samples`] store measurements.
-//! - [`statistics`] and [`verdict`] decide whether a run is valid.
-//! - [`knee`] picks the next rate to measure.
-//! - [`journal`] records operations during a fault, and [`outage`] computes its effect on clients.
+//! This crate holds the per-request code of `hovercraft bench`, and leaves reporting to the caller.
+//! Only [`generator`], [`tcp`] and [`machine`] do I/O. The other modules take time, seeds and
+//! samples as arguments.
 //!
-//! The rest do I/O: [`generator`] owns the sockets and threads, [`tcp`] drives systems that don't
-//! speak R2P2, and [`machine`] describes the host.
-//!
-//! Reporting and comparing results is left to the caller.
+//! A run starts in [`generator`], whose threads each follow the schedule of a [`load`]. [`verdict`]
+//! then decides whether the results are valid.
 
 #![deny(unsafe_code)]
 

@@ -6,10 +6,10 @@
 //!
 //! In an open loop, latency is measured from the due time, so a slow generator or system can't hide
 //! the wait that a real client would have seen. In a closed loop, each client keeps a window of
-//! operations in flight, so latency says little more than throughput.
+//! operations in flight, so latency mostly follows from throughput.
 //!
-//! Only operations due during the measurement count. An unanswered one counts with the time until
-//! it was abandoned.
+//! Only operations due during the measurement count. The latency of an unanswered one is the time
+//! until it was abandoned.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -123,8 +123,8 @@ pub enum End {
 /// How many inter-arrival gaps each thread keeps for checking their distribution.
 pub const GAPS_MAX: usize = 1 << 16;
 
-/// Requests in one batch share a timestamp, but the arrival check would treat a zero gap as nearly
-/// impossible.
+/// The smallest recorded gap. Requests in one batch share a timestamp, but the arrival check would
+/// treat a zero gap as nearly impossible.
 const GAP_MIN: Duration = Duration::from_micros(1);
 
 /// One thread's results.
@@ -164,7 +164,7 @@ pub struct Load {
     plan: Plan,
     arrivals: Option<Arrivals>,
     rng: SmallRng,
-    /// When each client last sent. Open loop only.
+    /// Open loop only.
     last_sent: Vec<Option<Instant>>,
     /// A client index for each free window slot. Closed loop only.
     idle: Vec<usize>,
@@ -173,17 +173,15 @@ pub struct Load {
     measured_from: Instant,
     measured_until: Instant,
     part: Part,
-    /// This and the next two are pending updates to the histograms in `part`.
+
+    /// Pending updates to the histograms in `part`.
     from_due: Run,
     from_sent: Run,
     lag: Run,
 }
 
 impl Load {
-    /// Creates a load that starts at `start`.
-    ///
-    /// # Panics
-    /// Panics if there are no clients, the window is zero, or the rate isn't positive.
+    /// Creates a load. Panics unless the client count and the window or rate are positive.
     pub fn new(plan: Plan, start: Instant) -> Self {
         assert!(plan.clients > 0, "a load needs at least one client");
 
@@ -201,6 +199,7 @@ impl Load {
                 idle = slots.map(|slot| slot % plan.clients).rev().collect();
             }
         }
+
         let measured_from = start + plan.warm_up;
         Self {
             arrivals,
@@ -266,13 +265,14 @@ impl Load {
         }
 
         if let Some(arrivals) = &self.arrivals {
-            let mean_gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
-            if let Some(last) = self.last_sent[due.client].replace(now)
+            let client_mean_gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
+            let previous_sent = self.last_sent[due.client].replace(now);
+            if let Some(previous_sent) = previous_sent
                 && self.is_measured(due.at)
                 && self.part.gaps.len() < GAPS_MAX
             {
-                let gap = now.since(last).max(GAP_MIN);
-                self.part.gaps.push(gap.as_nanos() as f64 / mean_gap);
+                let gap = now.since(previous_sent).max(GAP_MIN);
+                self.part.gaps.push(gap.as_nanos() as f64 / client_mean_gap);
             }
         }
 

@@ -58,7 +58,7 @@ impl std::fmt::Display for Machine {
 /// zero.
 pub fn disk_usage(directory: &Path) -> u64 {
     // `blocks` is always in units of 512 bytes.
-    let taken = |entry: fs::DirEntry| match entry.metadata() {
+    let entry_usage = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
@@ -66,7 +66,7 @@ pub fn disk_usage(directory: &Path) -> u64 {
         .into_iter()
         .flatten()
         .flatten()
-        .map(taken)
+        .map(entry_usage)
         .sum()
 }
 

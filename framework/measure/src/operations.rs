@@ -113,10 +113,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Creates stream `part` of `parts`, with `records` initial records.
-    ///
-    /// # Panics
-    /// Panics if `records` is 0 or `part >= parts`.
+    /// Creates stream `part` of `parts`. Panics unless `records > 0` and `part < parts`.
     pub fn new(
         mix: Mix,
         popularity: Popularity,
@@ -153,8 +150,8 @@ impl Operations {
             Operation::Write(self.choose())
         } else if roll < read + update + insert {
             self.inserted += 1;
-            let number = self.keys.insert();
-            Operation::Write(self.record(number))
+            let local_number = self.keys.insert();
+            Operation::Write(self.record(local_number))
         } else if roll < read + update + insert + scan {
             let first = self.choose();
             Operation::Scan(first, self.rng.random_range(1..=SCAN_MAX))
@@ -169,17 +166,17 @@ impl Operations {
     }
 
     fn choose(&mut self) -> u64 {
-        let number = self.keys.choose(&mut self.rng);
-        self.record(number)
+        let local_number = self.keys.choose(&mut self.rng);
+        self.record(local_number)
     }
 
-    /// Maps a record number local to this stream to the global one.
-    fn record(&self, number: u64) -> u64 {
-        let initial = self.keys.records() - self.inserted;
-        if number < initial {
-            number
+    /// Maps a record local_number local to this stream to the global one.
+    fn record(&self, local_number: u64) -> u64 {
+        let initial_records = self.keys.records() - self.inserted;
+        if local_number < initial_records {
+            local_number
         } else {
-            self.first_new + (number - initial) * self.step
+            self.first_new + (local_number - initial_records) * self.step
         }
     }
 }

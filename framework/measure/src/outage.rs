@@ -46,23 +46,27 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// Returns `None` if no operation sent after the fault was answered.
+    /// Measures the outage from all `replies`. Returns `None` if no operation sent after the fault
+    /// was answered.
     pub fn new(replies: &[Answered], fault: Fault) -> Option<Self> {
         let Fault { began, done, until } = fault;
-        let first = replies
+        let recovered_at = replies
             .iter()
             .filter(|reply| reply.sent >= done)
             .map(|reply| reply.at)
             .min()?;
 
-        let mut times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
-        times.sort_unstable();
+        let mut reply_times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
+        reply_times.sort_unstable();
+
+        // Ignore the wait for stragglers after the load has ended.
+        let cutoff = until.max(recovered_at);
         let mut silence = Duration::ZERO;
         let mut silence_before = Duration::ZERO;
-        for pair in times.windows(2) {
-            // Ignore the wait for stragglers after the load has ended.
-            let gap = pair[1].min(until.max(first)).since(pair[0]);
-            if pair[1] > began {
+        for pair in reply_times.windows(2) {
+            let (gap_start, gap_end) = (pair[0], pair[1]);
+            let gap = gap_end.min(cutoff).since(gap_start);
+            if gap_end > began {
                 silence = silence.max(gap);
             } else {
                 silence_before = silence_before.max(gap);
@@ -71,7 +75,7 @@ impl Outage {
 
         let affected = replies.iter().filter(|reply| reply.at > began);
         Some(Self {
-            until_answered: first.since(began),
+            until_answered: recovered_at.since(began),
             silence,
             silence_before,
             slowest: affected

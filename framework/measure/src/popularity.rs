@@ -34,10 +34,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Starts with records `0..records`.
-    ///
-    /// # Panics
-    /// Panics if `records` is 0 or theta is outside `[0, 1)`.
+    /// Starts with records `0..records`. Panics if `records` is 0 or theta is outside `[0, 1)`.
     pub fn new(popularity: Popularity, records: u64) -> Self {
         assert!(records > 0, "there must be at least one record");
         let zipf = match popularity {
@@ -124,6 +121,7 @@ impl Zipf {
             (1.0 - (2.0 / self.ranks as f64).powf(1.0 - self.theta)) / (1.0 - zeta_two / self.zeta);
     }
 
+    /// Samples a rank, where 0 is the most popular.
     fn draw(&self, rng: &mut SmallRng) -> u64 {
         let uniform = rng.random::<f64>();
         let scaled = uniform * self.zeta;
@@ -139,10 +137,13 @@ impl Zipf {
 
 /// Spreads popular records across the key space with FNV-1a.
 fn scatter(rank: u64) -> u64 {
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
     rank.to_le_bytes()
         .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, &byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        .fold(FNV_OFFSET_BASIS, |hash, &byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME)
         })
 }
 

@@ -22,7 +22,6 @@ pub struct Samples {
     kept: Vec<Sample>,
     max: usize,
     stride: u64,
-    /// Operations to skip before the next sample.
     skip: u64,
 }
 
@@ -33,10 +32,7 @@ impl Default for Samples {
 }
 
 impl Samples {
-    /// Keeps at most `max` samples.
-    ///
-    /// # Panics
-    /// Panics if `max` is less than two.
+    /// Keeps at most `max` samples. Panics if `max < 2`.
     pub fn new(max: usize) -> Self {
         assert!(max >= 2, "at least two samples must be kept");
         Self {
@@ -55,10 +51,11 @@ impl Samples {
         }
 
         if self.kept.len() == self.max {
-            let mut number = 0_usize;
+            // Drop every other sample.
+            let mut position = 0_usize;
             self.kept.retain(|_| {
-                number += 1;
-                number % 2 == 1
+                position += 1;
+                position % 2 == 1
             });
             self.stride *= 2;
         }
@@ -73,16 +70,16 @@ impl Samples {
     }
 
     /// Merges all threads' samples by due time, thinning them to the largest stride.
-    pub fn merge(parts: Vec<Self>) -> Vec<Sample> {
-        let stride = parts.iter().map(Self::stride).max().unwrap_or(1);
-        let mut all: Vec<Sample> = Vec::new();
-        for part in parts {
-            let step = usize::try_from(stride / part.stride).unwrap_or(usize::MAX);
-            all.extend(part.kept.into_iter().step_by(step));
+    pub fn merge(threads: Vec<Self>) -> Vec<Sample> {
+        let stride = threads.iter().map(Self::stride).max().unwrap_or(1);
+        let mut merged: Vec<Sample> = Vec::new();
+        for samples in threads {
+            let step = usize::try_from(stride / samples.stride).unwrap_or(usize::MAX);
+            merged.extend(samples.kept.into_iter().step_by(step));
         }
 
-        all.sort_unstable();
-        all
+        merged.sort_unstable();
+        merged
     }
 }
 

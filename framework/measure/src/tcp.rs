@@ -20,10 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub trait RequestProtocol {
     /// Writes the next request.
     fn request(&mut self, to: &mut Vec<u8>);
-    /// Returns whether `bytes` is a complete reply.
-    ///
-    /// # Errors
-    /// Returns a description of the reply if it's unexpected.
+    /// Returns whether `bytes` is a complete reply, or describes it as an error if it's unexpected.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String>;
 }
 
@@ -37,9 +34,6 @@ pub struct TcpReport {
 }
 
 /// Runs a closed loop over `connections` connections, spread evenly across `servers`.
-///
-/// # Errors
-/// Fails if a connection fails, a reply is unexpected, or `observer` aborts the run.
 pub fn closed_loop(
     servers: &[Address],
     connections: usize,
@@ -49,12 +43,12 @@ pub fn closed_loop(
     observer: &mut dyn Observer,
 ) -> Result<TcpReport, GeneratorError> {
     let clock = Clock::new();
-    let mut open = Vec::new();
+    let mut pool = Vec::new();
     for server in servers.iter().cycle().take(connections) {
         let stream = TcpStream::connect(server)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
-        open.push(Connection {
+        pool.push(Connection {
             stream,
             sent_at: clock.now(),
             reply: Vec::new(),
@@ -62,18 +56,18 @@ pub fn closed_loop(
     }
 
     let start = clock.now();
-    let begin = start + warm_up;
-    let end = begin + duration;
+    let measured_from = start + warm_up;
+    let measured_until = measured_from + duration;
     let mut report = TcpReport::default();
     let mut answered = 0_u64;
-    let mut begun = false;
+    let mut is_measuring = false;
     let mut last_progress = start;
     let mut request = Vec::new();
 
-    for connection in &mut open {
+    for connection in &mut pool {
         connection.send(clock.now(), protocol, &mut request)?;
     }
-    let mut fds: Vec<libc::pollfd> = open
+    let mut fds: Vec<libc::pollfd> = pool
         .iter()
         .map(|connection| libc::pollfd {
             fd: connection.stream.as_raw_fd(),
@@ -84,31 +78,31 @@ pub fn closed_loop(
 
     loop {
         poll(&mut fds, PROGRESS_INTERVAL)?;
-        for (connection, fd) in open.iter_mut().zip(&fds) {
+        for (connection, fd) in pool.iter_mut().zip(&fds) {
             if fd.revents == 0 || !connection.read(protocol)? {
                 continue;
             }
 
             let now = clock.now();
             answered += 1;
-            if begin <= connection.sent_at && now < end {
+            if measured_from <= connection.sent_at && now < measured_until {
                 report.answered += 1;
                 report.latencies.record(now.since(connection.sent_at));
             }
             connection.send(now, protocol, &mut request)?;
         }
         let now = clock.now();
-        if !begun && now >= begin {
-            begun = true;
+        if !is_measuring && now >= measured_from {
+            is_measuring = true;
             observer.measurement_started(answered);
         }
-        if now >= end {
+        if now >= measured_until {
             observer.measurement_ended(answered);
             return Ok(report);
         }
         if now.since(last_progress) >= PROGRESS_INTERVAL {
             last_progress = now;
-            let share = now.since(start).as_secs_f64() / end.since(start).as_secs_f64();
+            let share = now.since(start).as_secs_f64() / measured_until.since(start).as_secs_f64();
             observer.progress(share, answered);
             if observer.should_abort() {
                 return Err(GeneratorError::Interrupted);
@@ -155,7 +149,7 @@ impl Connection {
         self.stream.write_all(request)
     }
 
-    /// Returns whether the reply is complete.
+    /// Reads the available bytes, and returns whether the reply is now complete.
     fn read(&mut self, protocol: &dyn RequestProtocol) -> io::Result<bool> {
         let mut bytes = [0; 4096];
         match self.stream.read(&mut bytes) {

@@ -23,15 +23,13 @@ use crate::load::{Pace, Part};
 use crate::samples::{Sample, Samples};
 use crate::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
 
-/// With many more gaps, the clock's granularity would fail the test.
+/// How many gaps the arrival check tests. With many more, the clock's granularity would fail it.
 const GAPS_TESTED: usize = 500;
-/// The stationarity test uses the medians of this many consecutive stretches.
 const STRETCHES: usize = 200;
 /// Maximum ratio between the median latencies of a run's quarters.
 const DRIFT_MAX: f64 = 1.5;
 /// Allowed relative difference between replies and offered operations, on top of chance.
 const RATE_TOLERANCE: f64 = 0.02;
-/// The quantiles that always get confidence intervals.
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
 /// The precision that a run must reach.
@@ -180,7 +178,7 @@ impl Measured {
     }
 }
 
-/// Checks a run.
+/// Applies the [checks](self) to a run and computes its confidence intervals.
 pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
     let mut checks = Vec::new();
     if let Pace::Open { process, rate } = run.pace {
@@ -197,26 +195,27 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         .collect();
     let mut thinning = thin(&latencies, demands.quantile);
     thinning.kept.sort_by(f64::total_cmp);
+
     let sorted = &thinning.kept;
     let interval_of = |quantile| {
-        let (low, high) = interval::ranks(sorted.len(), quantile)?;
+        let (low_rank, high_rank) = interval::ranks(sorted.len(), quantile)?;
         Some(Interval {
             quantile,
-            low_us: sorted[low - 1] / 1e3,
-            high_us: sorted[high - 1] / 1e3,
+            low_us: sorted[low_rank - 1] / 1e3,
+            high_us: sorted[high_rank - 1] / 1e3,
         })
     };
 
-    let demanded = interval_of(demands.quantile);
+    let required_interval = interval_of(demands.quantile);
     let mut intervals: Vec<Interval> = QUANTILES.into_iter().filter_map(interval_of).collect();
     if !QUANTILES.contains(&demands.quantile) {
-        intervals.extend(demanded);
+        intervals.extend(required_interval);
     }
 
     let thinned_by = thinning.step * run.stride;
     checks.push(Check {
         name: "independence",
-        passed: thinning.correlation.abs() <= thinning.critical && demanded.is_some(),
+        passed: thinning.correlation.abs() <= thinning.critical && required_interval.is_some(),
         says: format!(
             "{} independent samples, at least {} needed, 1 of {thinned_by} operations used, rank \
      correlation {:.3}, limit {:.3}",
@@ -226,7 +225,7 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
             thinning.critical
         ),
     });
-    checks.push(interval_check(demanded, sorted.len(), demands));
+    checks.push(interval_check(required_interval, sorted.len(), demands));
 
     Verdict {
         checks,
@@ -249,26 +248,27 @@ fn interval_check(interval: Option<Interval>, samples: usize, demands: &Demands)
         );
     };
 
-    let width = (high_us - low_us) / f64::midpoint(low_us, high_us).max(1e-9);
+    let relative_width = (high_us - low_us) / f64::midpoint(low_us, high_us).max(1e-9);
     Check {
         name: "interval",
-        passed: width <= demands.width_max,
+        passed: relative_width <= demands.width_max,
         says: format!(
             "confidence interval of p{} is {:.0} % wide, limit {:.0} %",
             demands.quantile * 100.0,
-            width * 100.0,
+            relative_width * 100.0,
             demands.width_max * 100.0
         ),
     }
 }
 
+/// Checks that replies kept up with the offered `rate`, allowing for random variation.
 fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
-    let chance = match process {
+    let random_variation = match process {
         Process::Poisson => 3.0 / (rate * run.seconds).sqrt(),
         Process::Fixed => 1.0 / (rate * run.seconds),
     };
     let difference = run.rate() / rate - 1.0;
-    let tolerance = RATE_TOLERANCE + chance;
+    let tolerance = RATE_TOLERANCE + random_variation;
 
     Check {
         name: "rate",
@@ -315,8 +315,8 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
         }
         Process::Fixed if tested.len() < anderson_darling::GAPS_MIN => too_few_gaps(),
         Process::Fixed => {
-            let near = tested.iter().filter(|gap| (**gap - 1.0).abs() <= 0.25);
-            let share = near.count() as f64 / tested.len() as f64;
+            let near_mean = tested.iter().filter(|gap| (**gap - 1.0).abs() <= 0.25);
+            let share = near_mean.count() as f64 / tested.len() as f64;
             Check {
                 name: "arrivals",
                 passed: share >= 0.9,
@@ -329,6 +329,7 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
     }
 }
 
+/// Checks that the generator itself kept to its schedule.
 fn lag_check(total: &Part) -> Check {
     let lag = total.lag.quantile(0.99);
     let latency = total.from_due.quantile(0.99);
@@ -345,21 +346,22 @@ fn lag_check(total: &Part) -> Check {
     }
 }
 
+/// Checks that latency was in a steady state instead of drifting.
 fn stationarity_check(samples: &[Sample]) -> Check {
     if samples.len() < STRETCHES {
         return too_few("stationarity", "samples", samples.len(), STRETCHES);
     }
 
-    let medians = |count: usize| -> Vec<f64> {
+    let stretch_medians = |count: usize| -> Vec<f64> {
         let stretches = samples.chunks_exact(samples.len() / count).take(count);
         stretches.map(median_latency).collect()
     };
-    let statistic = dickey_fuller::statistic(&medians(STRETCHES)).unwrap_or(f64::INFINITY);
+    let statistic = dickey_fuller::statistic(&stretch_medians(STRETCHES)).unwrap_or(f64::INFINITY);
 
-    let quarters = medians(4);
-    let least = quarters.iter().copied().fold(f64::MAX, f64::min);
-    let most = quarters.iter().copied().fold(0.0, f64::max);
-    let drift = most / least.max(1.0);
+    let quarters = stretch_medians(4);
+    let lowest = quarters.iter().copied().fold(f64::MAX, f64::min);
+    let highest = quarters.iter().copied().fold(0.0, f64::max);
+    let drift = highest / lowest.max(1.0);
 
     Check {
         name: "stationarity",
@@ -388,8 +390,8 @@ fn too_few(name: &'static str, what: &str, found: usize, needed: usize) -> Check
 /// The independent samples needed for a confidence interval of `quantile`.
 fn samples_min(quantile: f64) -> usize {
     let tail = (1.0 - interval::CONFIDENCE) / 2.0;
-    let edge = quantile.max(1.0 - quantile);
-    (tail.ln() / edge.ln()).ceil() as usize
+    let outer_quantile = quantile.max(1.0 - quantile);
+    (tail.ln() / outer_quantile.ln()).ceil() as usize
 }
 
 struct Thinning {

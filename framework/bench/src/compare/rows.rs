@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::spread::Spread;
 use crate::system::Traffic;
-use crate::trial::{Trial, UNCERTAIN, class_table, marked, shown};
+use crate::trial::{Trial, UNCERTAIN_FOOTNOTE, class_table, marked, shown};
 
 /// One system's results across all rounds.
 #[derive(Clone, Debug, Serialize)]
@@ -14,22 +14,20 @@ pub struct Row {
     pub(super) name: String,
     /// Replies per second.
     pub(super) rate: Spread,
-    /// Rounds that passed all statistical checks.
+    /// Rounds that passed all checks.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// No round is usable, so the percentiles are uncertain.
+    /// Whether no round is usable, which makes the percentiles uncertain.
     pub(super) uncertain: bool,
-    /// Like the other percentiles, the median over the usable rounds, or over all if there are
-    /// none.
+    /// Each percentile is the median over the usable rounds, or over all rounds if none is usable.
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
     pub(super) p999_us: Option<f64>,
     pub(super) leader_us: Option<Spread>,
     pub(super) busiest_us: Option<Spread>,
     pub(super) all_us: Option<Spread>,
-    /// Packets in, packets out, bytes in and bytes out per operation at the leader.
+    /// Packets in, packets out, bytes in and bytes out per operation.
     pub(super) leader: Option<[f64; 4]>,
-    /// The same, summed over all nodes.
     pub(super) all: Option<[f64; 4]>,
     /// Bytes per operation on the busiest link, in its busier direction.
     pub(super) busiest_link: Option<Spread>,
@@ -44,7 +42,7 @@ pub struct Row {
     pub(super) single_core_trials: Vec<Trial>,
 }
 
-/// `baselines` comes from [`Extras`](super::Extras).
+/// Builds every table that applies to `rows`. `baselines` comes from [`Extras`](super::Extras).
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![client_table(rows)];
     tables.extend(class_table(
@@ -52,7 +50,9 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
         rows.iter().map(|row| (row.name.clone(), &row.trials[..])),
     ));
     tables.extend([cpu_table(rows, baselines), traffic_table(rows)]);
-    if rows.len() > 1 && unreplicated(rows, |row| row.busiest_us).is_some() {
+
+    let has_unreplicated = unreplicated(rows, |row| row.busiest_us).is_some();
+    if rows.len() > 1 && has_unreplicated {
         tables.push(capacity_table(rows));
     }
     if rows.iter().any(|row| row.single_core_us.is_some()) {
@@ -61,7 +61,6 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
     tables
 }
 
-/// Explains the rows with uncertain latencies, if there are any.
 pub(super) fn doubts(rows: &[Row]) -> Option<String> {
     let mut lines = String::new();
     for row in rows {
@@ -75,7 +74,7 @@ pub(super) fn doubts(rows: &[Row]) -> Option<String> {
     if lines.is_empty() {
         return None;
     }
-    Some(format!("{UNCERTAIN}{lines}"))
+    Some(format!("{UNCERTAIN_FOOTNOTE}{lines}"))
 }
 
 fn client_table(rows: &[Row]) -> Table {
@@ -92,7 +91,7 @@ fn client_table(rows: &[Row]) -> Table {
     ]);
 
     for row in rows {
-        let us =
+        let latency_cell =
             |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
         let range = format!(
             "{} to {}",
@@ -103,9 +102,9 @@ fn client_table(rows: &[Row]) -> Table {
             row.name.clone(),
             grouped(row.rate.median as u64),
             range,
-            us(row.p50_us),
-            us(row.p99_us),
-            us(row.p999_us),
+            latency_cell(row.p50_us),
+            latency_cell(row.p99_us),
+            latency_cell(row.p999_us),
             format!("{}/{}", row.usable, row.rounds),
             row.timed_out.to_string(),
             row.retransmissions.to_string(),
@@ -114,8 +113,9 @@ fn client_table(rows: &[Row]) -> Table {
     table
 }
 
+/// Tabulates CPU time per operation, also as a multiple of each baseline.
 fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
-    let multiples: Vec<String> = baselines
+    let baseline_headers: Vec<String> = baselines
         .iter()
         .flat_map(|(name, _)| [format!("busiest x {name}"), format!("all x {name}")])
         .collect();
@@ -126,22 +126,22 @@ fn cpu_table(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
         "all",
         "busiest x unreplicated",
     ];
-    header.extend(multiples.iter().map(String::as_str));
+    header.extend(baseline_headers.iter().map(String::as_str));
     let mut table = Table::new(&header);
 
-    let baseline = unreplicated(rows, |row| row.busiest_us);
+    let unreplicated_us = unreplicated(rows, |row| row.busiest_us);
     for row in rows {
-        let own = [
+        let cells = [
             row.name.clone(),
             spread(row.leader_us),
             spread(row.busiest_us),
             spread(row.all_us),
-            times(row.busiest_us, baseline),
+            times(row.busiest_us, unreplicated_us),
         ];
-        let multiples = baselines
+        let baseline_cells = baselines
             .iter()
             .flat_map(|&(_, us)| [times(row.busiest_us, us), times(row.all_us, us)]);
-        table.row(own.into_iter().chain(multiples));
+        table.row(cells.into_iter().chain(baseline_cells));
     }
     table
 }
@@ -176,8 +176,8 @@ fn traffic_table(rows: &[Row]) -> Table {
 /// Estimates capacity with a machine per node, where the busiest node is the bottleneck.
 fn capacity_table(rows: &[Row]) -> Table {
     let mut table = Table::new(&["capacity, x unreplicated", "by CPU", "by link"]);
-    let cpu = unreplicated(rows, |row| row.busiest_us);
-    let link = unreplicated(rows, |row| row.busiest_link);
+    let baseline_cpu = unreplicated(rows, |row| row.busiest_us);
+    let baseline_link = unreplicated(rows, |row| row.busiest_link);
     let ratio = |baseline: Option<f64>, cost: Option<Spread>| {
         number(
             baseline
@@ -189,8 +189,8 @@ fn capacity_table(rows: &[Row]) -> Table {
     for row in rows {
         table.row([
             row.name.clone(),
-            ratio(cpu, row.busiest_us),
-            ratio(link, row.busiest_link),
+            ratio(baseline_cpu, row.busiest_us),
+            ratio(baseline_link, row.busiest_link),
         ]);
     }
     table
@@ -231,7 +231,6 @@ fn spread(spread: Option<Spread>) -> String {
     }
 }
 
-/// The median of `value` for the unreplicated system, if it was measured.
 fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> {
     let row = rows
         .iter()
@@ -239,7 +238,6 @@ fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> 
     Some(value(row)?.median)
 }
 
-/// Formats the median of `value` as a multiple of `baseline`.
 fn times(value: Option<Spread>, baseline: Option<f64>) -> String {
     number(
         value
@@ -254,7 +252,8 @@ enum Nodes {
     All,
 }
 
-/// `None` if a node didn't report its counters, because leaving it out would look like a gain.
+/// Returns the selected nodes' traffic, or `None` if any didn't report it, because leaving a node
+/// out would look like a gain.
 fn traffic_of(trial: &Trial, nodes: Nodes) -> Option<Vec<Traffic>> {
     let traffic: Vec<Traffic> = trial
         .costs
@@ -269,7 +268,6 @@ fn traffic_of(trial: &Trial, nodes: Nodes) -> Option<Vec<Traffic>> {
     Some(traffic)
 }
 
-/// The median over `trials` of the summed traffic, in the order of [`Row::leader`].
 fn median_traffic(trials: &[Trial], nodes: Nodes) -> Option<[f64; 4]> {
     let totals = |trial: &Trial| {
         let traffic = traffic_of(trial, nodes)?;
@@ -293,14 +291,15 @@ fn median_traffic(trials: &[Trial], nodes: Nodes) -> Option<[f64; 4]> {
 }
 
 impl Row {
+    /// Summarizes a system's trials, one per round.
     pub(super) fn new(trials: Vec<Trial>, single_core_trials: Vec<Trial>) -> Self {
-        let spread = |trials: &[Trial], value: fn(&Trial) -> Option<f64>| {
+        let spread_over = |trials: &[Trial], value: fn(&Trial) -> Option<f64>| {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())
         };
-        let all = |value| spread(&trials, value);
+        let across_rounds = |value| spread_over(&trials, value);
         let shown = shown(&trials);
         let uncertain = shown.is_uncertain;
-        let percentile = |value: fn(&Trial) -> f64| {
+        let median_latency = |value: fn(&Trial) -> f64| {
             let values: Vec<_> = shown.trials.iter().copied().map(value).collect();
             Some(Spread::of(&values)?.median)
         };
@@ -309,7 +308,7 @@ impl Row {
             name: trials
                 .first()
                 .map_or_else(String::new, |trial| trial.system.clone()),
-            rate: all(|trial| Some(trial.rate)).unwrap_or(Spread {
+            rate: across_rounds(|trial| Some(trial.rate)).unwrap_or(Spread {
                 median: 0.0,
                 least: 0.0,
                 most: 0.0,
@@ -317,29 +316,32 @@ impl Row {
             usable: trials.iter().filter(|trial| trial.usable).count(),
             rounds: trials.len(),
             uncertain,
-            p50_us: percentile(|trial| trial.latency.p50_us),
-            p99_us: percentile(|trial| trial.latency.p99_us),
-            p999_us: percentile(|trial| trial.latency.p999_us),
-            leader_us: all(|trial| trial.costs.as_ref()?.leader_us),
-            busiest_us: all(|trial| trial.costs.as_ref()?.busiest_us),
-            all_us: all(|trial| trial.costs.as_ref()?.all_us),
+            p50_us: median_latency(|trial| trial.latency.p50_us),
+            p99_us: median_latency(|trial| trial.latency.p99_us),
+            p999_us: median_latency(|trial| trial.latency.p999_us),
+            leader_us: across_rounds(|trial| trial.costs.as_ref()?.leader_us),
+            busiest_us: across_rounds(|trial| trial.costs.as_ref()?.busiest_us),
+            all_us: across_rounds(|trial| trial.costs.as_ref()?.all_us),
             leader: median_traffic(&trials, Nodes::Leader),
             all: median_traffic(&trials, Nodes::All),
-            busiest_link: all(|trial| {
+            busiest_link: across_rounds(|trial| {
                 traffic_of(trial, Nodes::All)?
                     .iter()
                     .map(|node| node.bytes_in.max(node.bytes_out))
                     .reduce(f64::max)
             }),
-            batch: all(|trial| trial.costs.as_ref()?.batch).map(|spread| spread.median),
-            appends: all(|trial| trial.costs.as_ref()?.appends).map(|spread| spread.median),
+            batch: across_rounds(|trial| trial.costs.as_ref()?.batch).map(|spread| spread.median),
+            appends: across_rounds(|trial| trial.costs.as_ref()?.appends)
+                .map(|spread| spread.median),
             retransmissions: trials
                 .iter()
                 .map(|trial| trial.client.retransmissions)
                 .sum(),
             timed_out: trials.iter().map(|trial| trial.timed_out).sum(),
-            single_core_us: spread(&single_core_trials, |trial| Some(1e6 / trial.rate)),
-            single_core_all_us: spread(&single_core_trials, |trial| trial.costs.as_ref()?.all_us),
+            single_core_us: spread_over(&single_core_trials, |trial| Some(1e6 / trial.rate)),
+            single_core_all_us: spread_over(&single_core_trials, |trial| {
+                trial.costs.as_ref()?.all_us
+            }),
             trials,
             single_core_trials,
         }
@@ -374,7 +376,7 @@ mod tests {
         assert_eq!(
             doubts(&rows),
             Some(format!(
-                "{UNCERTAIN}\n  raft, last round: interval: too wide"
+                "{UNCERTAIN_FOOTNOTE}\n  raft, last round: interval: too wide"
             ))
         );
     }

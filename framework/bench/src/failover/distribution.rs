@@ -51,12 +51,15 @@ impl Distribution {
 
     /// Plots the time in ms against the cumulative percentage of repetitions.
     pub(super) fn line(&self, name: String) -> Line {
-        let mut seen = 0;
+        let mut cumulative = 0;
         let mut points = Vec::new();
         for &(us, count) in &self.buckets {
-            let share = |seen: u64| 100.0 * seen as f64 / self.summary.count as f64;
-            points.extend([(share(seen), us / 1e3), (share(seen + count), us / 1e3)]);
-            seen += count;
+            let percent = |cumulative: u64| 100.0 * cumulative as f64 / self.summary.count as f64;
+            points.extend([
+                (percent(cumulative), us / 1e3),
+                (percent(cumulative + count), us / 1e3),
+            ]);
+            cumulative += count;
         }
         Line { name, points }
     }

@@ -27,13 +27,12 @@ use crate::system::{self, GroupArgs};
 const HEAL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
-/// How many times a new leader is asked for its election timings.
 const STATUS_SAMPLES: usize = 8;
 
 pub(super) const INTERRUPTED: &str = "interrupted";
 
 pub(super) struct Group<'a> {
-    // Must be dropped before `hosts`, so that the processes exit before their network goes.
+    // Must be dropped before `hosts`, so that the processes exit before their network is removed.
     pub(super) cluster: LocalCluster,
     /// `None` if the cluster runs on loopback.
     hosts: Option<Hosts<'a>>,
@@ -46,7 +45,6 @@ pub(super) struct Group<'a> {
     won: BTreeMap<(u32, u32), u64>,
 }
 
-/// A network with a host per process, and the datapaths used on it.
 struct Hosts<'a> {
     network: Network,
     datapaths: &'a Datapaths,
@@ -115,8 +113,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// The nodes' ring share since startup, or `None` if their datapath has no rings or none of
-    /// them answers. Fails if they mostly used sockets.
+    /// Returns the share of the nodes' datagrams that used rings, and fails if most used sockets.
+    /// `None` if the datapath has no rings or no node answers.
     pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
         let Some(hosts) = &self.hosts else {
             return Ok(None);
@@ -142,6 +140,7 @@ impl<'a> Group<'a> {
 
         let deadline = self.clock.now() + HEAL_TIMEOUT;
         loop {
+            // Reap the processes that have exited, so that they're restarted below.
             for (_, process) in self.cluster.processes() {
                 process.just_ended();
             }
@@ -173,12 +172,12 @@ impl<'a> Group<'a> {
 
     /// Returns the leader if every node votes and has caught up, and any aggregator is armed.
     fn healthy_leader(&mut self) -> Option<u16> {
-        let nodes = self.cluster.config.nodes.len();
+        let node_count = self.cluster.config.nodes.len();
         let members = self.operator.members_by_leader(STATUS_TIMEOUT).ok()?;
         let leader = members.leader?;
         let membership = &members.membership;
-        let all_vote = !membership.is_joint()
-            && membership.members.len() == nodes
+        let all_are_voters = !membership.is_joint()
+            && membership.members.len() == node_count
             && membership
                 .members
                 .values()
@@ -204,14 +203,19 @@ impl<'a> Group<'a> {
                 .is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
 
-        if all_vote && reports.len() == nodes && reports.iter().all(is_caught_up) && is_armed {
+        if all_are_voters
+            && reports.len() == node_count
+            && reports.iter().all(is_caught_up)
+            && is_armed
+        {
             Some(leader.0)
         } else {
             None
         }
     }
 
-    /// The returned `until` equals `done`; the caller may extend it to the end of the load.
+    /// Injects a fault and returns when it took effect. The caller should extend the result's
+    /// `until` to the end of the load.
     pub(super) fn inject(
         &mut self,
         kind: Kind,
@@ -228,7 +232,7 @@ impl<'a> Group<'a> {
 
         let began = clock.now();
         match kind {
-            // SIGKILL stops all threads, so there's no need for the slower wait for the exit.
+            // SIGKILL stops all threads, so don't wait for the exit, which takes longer.
             Kind::Crash | Kind::Aggregator => _ = victim.signal(libc::SIGKILL),
             Kind::Silence | Kind::Pause => victim.pause(),
             Kind::Stop => _ = victim.signal(libc::SIGTERM),
@@ -236,11 +240,11 @@ impl<'a> Group<'a> {
         let done = clock.now();
 
         if kind == Kind::Pause {
-            let woken = self.wait(pause);
+            let wait_result = self.wait(pause);
             if let Some(victim) = self.cluster.nodes.get(&leader) {
                 victim.signal(libc::SIGCONT);
             }
-            woken?;
+            wait_result?;
         }
 
         Ok(Fault {
@@ -250,18 +254,19 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Elections won since the last call, as reported by the nodes that answer.
+    /// Returns how many elections the reachable nodes have won since the last call.
     pub(super) fn elections(&mut self) -> u64 {
         let mut elections = 0;
         for report in self.cluster.reports() {
-            let won = counter(&report, "node.elections_won");
-            let before = self.won.insert((report.node, report.incarnation), won);
-            elections += won.saturating_sub(before.unwrap_or(0));
+            let total = counter(&report, "node.elections_won");
+            let previous_total = self.won.insert((report.node, report.incarnation), total);
+            elections += total.saturating_sub(previous_total.unwrap_or(0));
         }
         elections
     }
 
-    /// Asks the new leader how the failover went. `None` if it was elected before `began`.
+    /// Asks the new leader for the phases of the failover. `None` if the leader was elected before
+    /// the fault `began`.
     pub(super) fn phases(&mut self, began: Instant, outage: &Outage) -> Option<FailoverPhases> {
         let leader = self.cluster.leader()?;
         let address = self.cluster.config.entry(NodeId(leader))?.requests;
@@ -274,10 +279,10 @@ impl<'a> Group<'a> {
             let round_trip = self.clock.now().since(sent_at);
             Some((round_trip, sent_at + round_trip / 2, report.election?))
         };
-        let (_, at, election) = (0..STATUS_SAMPLES)
+        let (_, reported_at, election) = (0..STATUS_SAMPLES)
             .filter_map(sample)
             .min_by_key(|(round_trip, ..)| *round_trip)?;
-        FailoverPhases::new(&election, at, began, outage)
+        FailoverPhases::new(&election, reported_at, began, outage)
     }
 
     pub(super) fn wait(&self, duration: Duration) -> Result<(), Failure> {

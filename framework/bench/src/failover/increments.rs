@@ -38,17 +38,17 @@ impl Load {
         &app.name
     }
 
-    /// Whether this load detects lost and duplicated writes.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Increments(..))
     }
 
-    pub(super) fn source(self, number: u64) -> Source {
+    /// Returns the requests for one repetition, which gets its own counter or seed.
+    pub(super) fn source(self, repetition: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {
                 let CounterRequests {
                     increment, value, ..
-                } = counter(&counter_name(number));
+                } = counter(&counter_name(repetition));
                 Source::Counter { increment, value }
             }
             Self::Requests(_, workload) => {
@@ -56,40 +56,40 @@ impl Load {
                     number: 0,
                     parts: 1,
                     clients: 1,
-                    seed: number,
+                    seed: repetition,
                 };
                 Source::Any(workload.requests(&WorkloadOptions::default(), part))
             }
         }
     }
 
-    /// Checks the final value of repetition `number`'s counter against the increments, if there is
-    /// a counter.
+    /// Reads the repetition's counter and compares it with the recorded increments. Without a
+    /// counter, the totals are zero.
     pub(super) fn check(
         self,
-        number: u64,
+        repetition: u64,
         entries: Entries,
         client: &mut Client,
     ) -> Result<Totals, Failure> {
-        if let Some(wrong) = entries.wrong {
-            return Err(Failure::new(wrong));
+        if let Some(error) = entries.wrong {
+            return Err(Failure::new(error));
         }
         let Self::Increments(_, counter) = self else {
             return Ok(Totals::new(0, 0, Vec::new()));
         };
 
-        let counter = counter(&counter_name(number));
+        let counter = counter(&counter_name(repetition));
         let reply = client
             .call_as(Class::Read, &counter.read)
             .map_err(|error| {
                 Failure::new(format!("cannot read the counter after the fault: {error}"))
             })?;
-        let last = (counter.value)(&reply).ok_or_else(|| {
+        let final_value = (counter.value)(&reply).ok_or_else(|| {
             Failure::new(format!(
                 "unexpected reply to a read of the counter: {reply:?}"
             ))
         })?;
-        Ok(Totals::new(0, last, entries.increments))
+        Ok(Totals::new(0, final_value, entries.increments))
     }
 }
 

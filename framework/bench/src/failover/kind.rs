@@ -31,7 +31,7 @@ impl Kind {
         self != Self::Aggregator || mode == ModeArg::HovercraftPlusPlus
     }
 
-    /// The elections that this fault justifies. Any more are false alarms.
+    /// How many elections this fault should cause. Any more are false alarms.
     pub(super) fn elections(self) -> u64 {
         match self {
             Self::Crash | Self::Silence | Self::Stop => 1,

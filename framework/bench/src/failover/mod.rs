@@ -125,19 +125,22 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         placement: &args.placement,
     };
     let bar = progress::bar(name.clone());
-    bar.set_length(args.repetitions * kinds.len() as u64);
+    let total_repetitions = args.repetitions * kinds.len() as u64;
+    bar.set_length(total_repetitions);
 
     let start = clock.now();
     let mut repetitions = Vec::new();
-    let mut while_healing = 0;
+    let mut elections_while_healing = 0;
     group.heal()?;
+    // Discard the elections from startup.
     group.elections();
+
     // Interleave the faults, so that noise on the machine affects them all alike.
-    for number in 0..args.repetitions * kinds.len() as u64 {
+    for number in 0..total_repetitions {
         let kind = kinds[(number % kinds.len() as u64) as usize];
         bar.set_message(kind.name());
         let outcome = group.heal().and_then(|leader| {
-            while_healing += group.elections();
+            elections_while_healing += group.elections();
             plan.run(&mut group, leader, kind, number)
         });
         match outcome {
@@ -164,7 +167,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         name,
         load,
         repetitions,
-        while_healing,
+        elections_while_healing,
         hours,
         rings,
     };
@@ -198,14 +201,16 @@ struct Results {
     rows: Vec<Row>,
     repetitions: Vec<Repetition>,
     /// Elections between repetitions, which are all false alarms.
-    while_healing: u64,
+    elections_while_healing: u64,
     hours: f64,
     rings: Option<RingShare>,
 }
 
 impl Results {
+    /// Prints and saves the results. The exit code is a failure if the cluster stopped answering,
+    /// or lost or repeated a write.
     fn report(&self, args: &Args, machine: &Machine) -> Result<ExitCode, Failure> {
-        let is_good = self.repetitions.iter().all(|repetition| {
+        let passed = self.repetitions.iter().all(|repetition| {
             repetition.outage.is_some() && repetition.lost == 0 && repetition.doubled == 0
         });
         let results = json!({
@@ -214,11 +219,11 @@ impl Results {
             "pause_ms": args.pause_ms,
             "placement": args.placement.describe(),
             "rings": self.rings,
-            "good": is_good,
+            "good": passed,
             "kinds": self.rows,
             "hours": self.hours,
             "false_alarms": self.false_alarms(),
-            "false_alarms_while_healing": self.while_healing,
+            "false_alarms_while_healing": self.elections_while_healing,
             "repetitions": self.repetitions,
         });
         let document = super::document(machine, results);
@@ -239,7 +244,7 @@ impl Results {
             self.print(args);
         }
 
-        Ok(if is_good {
+        Ok(if passed {
             ExitCode::SUCCESS
         } else {
             ExitCode::from(EXIT_FAILED)
@@ -277,11 +282,10 @@ impl Results {
     }
 
     fn false_alarms(&self) -> u64 {
-        self.while_healing + self.rows.iter().map(|row| row.false_alarms).sum::<u64>()
+        self.elections_while_healing + self.rows.iter().map(|row| row.false_alarms).sum::<u64>()
     }
 }
 
-/// Checks that this process can set up the network namespaces for `--datapath`.
 fn check_namespaces() -> Result<(), Failure> {
     hovercraft_platform::require_linux("--datapath").map_err(Failure::usage)?;
     if hovercraft_platform::process::own_uid() != 0 {

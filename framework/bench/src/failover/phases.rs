@@ -28,28 +28,31 @@ pub(super) struct FailoverPhases {
 }
 
 impl FailoverPhases {
-    /// `status` is as of `now`. Returns `None` if the election predates the fault at `began`.
+    /// Computes the phases from the leader's `status`, taken at `now`. Returns `None` if the
+    /// election predates the fault.
     pub(super) fn new(
         status: &ElectionStatus,
         now: Instant,
-        began: Instant,
+        fault_began: Instant,
         outage: &Outage,
     ) -> Option<Self> {
-        let at = |ago: Option<u64>| now.as_nanos().checked_sub(ago?).map(Instant::from_nanos);
-        let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;
-        let committed = at(status.committed_ns_ago)?;
-        // Another node may have prompted it to campaign before it suspected anything itself.
-        let suspected = at(status.suspected_ns_ago)
+        let to_instant =
+            |ns_ago: Option<u64>| now.as_nanos().checked_sub(ns_ago?).map(Instant::from_nanos);
+        let elected = to_instant(status.elected_ns_ago).filter(|elected| *elected > fault_began)?;
+        let committed = to_instant(status.committed_ns_ago)?;
+        // Another node may have prompted the new leader to campaign before it suspected the old
+        // one.
+        let suspected = to_instant(status.suspected_ns_ago)
             .unwrap_or(elected)
-            .max(began)
+            .max(fault_began)
             .min(elected);
 
         Some(Self {
             because: status.suspected_because.clone(),
-            detection: suspected.since(began),
+            detection: suspected.since(fault_began),
             election: elected.since(suspected),
             first_commit: committed.since(elected),
-            answer: (began + outage.until_answered).since(committed),
+            answer: (fault_began + outage.until_answered).since(committed),
         })
     }
 }

@@ -28,13 +28,11 @@ const MARGIN: Duration = Duration::from_millis(300);
 /// At the default rate, enough clients to keep a second's worth of operations in flight.
 const CLIENTS: usize = 16;
 
-/// Parameters shared by all repetitions.
 pub(super) struct Plan<'a> {
     pub(super) load: Load,
     pub(super) clock: Clock,
     /// Operations per second.
     pub(super) rate: f64,
-    /// Duration of [`Kind::Pause`].
     pub(super) pause: Duration,
     pub(super) placement: &'a PlacementArgs,
 }
@@ -47,7 +45,7 @@ pub(super) struct Repetition {
     pub(super) outage: Option<Outage>,
     /// `None` unless another node was elected.
     pub(super) phases: Option<FailoverPhases>,
-    /// Elections beyond those that the fault justifies.
+    /// Elections beyond those that the fault should cause.
     pub(super) false_alarms: u64,
     pub(super) acknowledged: u64,
     /// Increments with an unknown outcome.
@@ -71,12 +69,12 @@ impl Plan<'_> {
         let stop = AtomicBool::new(false);
         let start = self.clock.now();
 
-        let (fault, loaded) = std::thread::scope(|scope| {
-            let client = group.load_options();
+        let (fault, load_result) = std::thread::scope(|scope| {
+            let client_options = group.load_options();
             let journal = &journal;
             let stop = &stop;
-            let load = scope.spawn(move || {
-                let options = self.generator_options(client, number);
+            let load_thread = scope.spawn(move || {
+                let options = self.generator_options(client_options, number);
                 let requests = |_| -> Box<dyn generator::Requests> {
                     Box::new(Recorded::new(self.load.source(number), journal))
                 };
@@ -87,17 +85,17 @@ impl Plan<'_> {
                 .and_then(|()| group.inject(kind, leader, self.pause));
             stop.store(fault.is_err(), Ordering::Relaxed);
 
-            let loaded = load
+            let load_result = load_thread
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            (fault, loaded)
+            (fault, load_result)
         });
 
         let fault = Fault {
             until: start + WARM_UP + 2 * MARGIN,
             ..fault?
         };
-        loaded.map_err(trial::failure)?;
+        load_result.map_err(trial::failure)?;
 
         let false_alarms = group.elections().saturating_sub(kind.elections());
         let mut entries = journal.take();
@@ -109,16 +107,16 @@ impl Plan<'_> {
 
         let mut client = Client::connect(&group.options)?;
         let totals = self.load.check(number, entries, &mut client)?;
-        let count = |total: i128| u64::try_from(total).unwrap_or(0);
+        let to_count = |total: i128| u64::try_from(total).unwrap_or(0);
         Ok(Repetition {
             kind,
             outage,
             phases,
             false_alarms,
-            acknowledged: count(totals.acknowledged),
-            unknown: count(totals.unknown),
-            lost: count(totals.lost_acknowledged),
-            doubled: count(totals.duplicated),
+            acknowledged: to_count(totals.acknowledged),
+            unknown: to_count(totals.unknown),
+            lost: to_count(totals.lost_acknowledged),
+            doubled: to_count(totals.duplicated),
         })
     }
 
@@ -139,7 +137,6 @@ impl Plan<'_> {
     }
 }
 
-/// Stops the load early if the fault couldn't be injected.
 struct StopFlag<'a>(&'a AtomicBool);
 
 impl Observer for StopFlag<'_> {

@@ -13,7 +13,6 @@ use super::phases::FailoverPhases;
 use super::repetition::Repetition;
 use crate::chart::{self, ChartError, Labels};
 
-/// Statistics for one kind of fault.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Row {
     pub(super) kind: Kind,
@@ -24,9 +23,9 @@ pub(super) struct Row {
     pub(super) until_answered: Distribution,
     pub(super) silence: Distribution,
     pub(super) silence_before: Distribution,
-    /// Slowest operation of each repetition.
     pub(super) slowest: Distribution,
-    /// This and the next three are the phases of `until_answered`, where there was an election.
+    /// `detection` through `answer` are the phases of `until_answered`, where there was an
+    /// election.
     pub(super) detection: Distribution,
     pub(super) election: Distribution,
     pub(super) first_commit: Distribution,
@@ -37,9 +36,13 @@ pub(super) struct Row {
 }
 
 impl Row {
-    pub(super) fn new(kind: Kind, all: &[Repetition]) -> Self {
-        let of_kind = || all.iter().filter(move |repetition| repetition.kind == kind);
-        let gaps = |time: fn(&Outage) -> Duration| {
+    pub(super) fn new(kind: Kind, repetitions: &[Repetition]) -> Self {
+        let of_kind = || {
+            repetitions
+                .iter()
+                .filter(move |repetition| repetition.kind == kind)
+        };
+        let outage_times = |time: fn(&Outage) -> Duration| {
             Distribution::of(
                 of_kind()
                     .filter_map(|repetition| repetition.outage.as_ref())
@@ -47,7 +50,7 @@ impl Row {
             )
         };
         let all_phases = || of_kind().filter_map(|repetition| repetition.phases.as_ref());
-        let phase =
+        let phase_times =
             |time: fn(&FailoverPhases) -> Duration| Distribution::of(all_phases().map(time));
         let mut because = BTreeMap::<String, usize>::new();
         for phases in all_phases() {
@@ -59,14 +62,14 @@ impl Row {
             never_answered: of_kind()
                 .filter(|repetition| repetition.outage.is_none())
                 .count(),
-            until_answered: gaps(|outage| outage.until_answered),
-            silence: gaps(|outage| outage.silence),
-            silence_before: gaps(|outage| outage.silence_before),
-            slowest: gaps(|outage| outage.slowest),
-            detection: phase(|phase| phase.detection),
-            election: phase(|phase| phase.election),
-            first_commit: phase(|phase| phase.first_commit),
-            answer: phase(|phase| phase.answer),
+            until_answered: outage_times(|outage| outage.until_answered),
+            silence: outage_times(|outage| outage.silence),
+            silence_before: outage_times(|outage| outage.silence_before),
+            slowest: outage_times(|outage| outage.slowest),
+            detection: phase_times(|phase| phase.detection),
+            election: phase_times(|phase| phase.election),
+            first_commit: phase_times(|phase| phase.first_commit),
+            answer: phase_times(|phase| phase.answer),
             because,
             false_alarms: of_kind().map(|repetition| repetition.false_alarms).sum(),
         }
@@ -90,18 +93,23 @@ pub(super) fn table(rows: &[Row]) -> Table {
     ]);
 
     for row in rows {
-        let [before, ..] = row.silence_before.cells();
-        let [slowest, slowest_p99, _] = row.slowest.cells();
+        let [silence_before_p50, ..] = row.silence_before.cells();
+        let [slowest_p50, slowest_p99, _] = row.slowest.cells();
         let mut cells = vec![row.kind.name().to_owned(), row.repetitions.to_string()];
         cells.extend(row.until_answered.cells());
         cells.extend(row.silence.cells());
-        cells.extend([before, slowest, slowest_p99, row.false_alarms.to_string()]);
+        cells.extend([
+            silence_before_p50,
+            slowest_p50,
+            slowest_p99,
+            row.false_alarms.to_string(),
+        ]);
         table.row(cells);
     }
     table
 }
 
-/// `None` if no fault led to an election.
+/// Tabulates the failover phases, or returns `None` if no fault led to an election.
 pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
     let mut table = Table::new(&[
         "of which, ms",
@@ -115,15 +123,15 @@ pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
         "p99",
         "suspected by",
     ]);
-    let elected: Vec<_> = rows
+    let rows_with_elections: Vec<_> = rows
         .iter()
         .filter(|row| row.detection.count() > 0)
         .collect();
-    if elected.is_empty() {
+    if rows_with_elections.is_empty() {
         return None;
     }
 
-    for row in elected {
+    for row in rows_with_elections {
         let mut cells = vec![row.kind.name().to_owned()];
         for phase in [
             &row.detection,
@@ -146,8 +154,8 @@ pub(super) fn phase_table(rows: &[Row]) -> Option<Table> {
     Some(table)
 }
 
-pub(super) fn increments_summary(all: &[Repetition]) -> String {
-    let sum = |field: fn(&Repetition) -> u64| grouped(all.iter().map(field).sum());
+pub(super) fn increments_summary(repetitions: &[Repetition]) -> String {
+    let sum = |field: fn(&Repetition) -> u64| grouped(repetitions.iter().map(field).sum());
     format!(
         "{} increments acknowledged, {} of them lost, {} executed twice, {} of unknown outcome",
         sum(|repetition| repetition.acknowledged),

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::datapaths::{Datagrams, RingShare};
 
-/// Generous, because a throttled node may still have a backlog after the load.
+/// This is generous, because a throttled node may still have a backlog after the load.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shares of a run's datagrams that used rings, or `None` where the datapath has none.
@@ -25,15 +25,17 @@ pub(super) struct Rings {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Counters {
     pub(super) nodes: Datagrams,
-    /// Zero without an aggregator, as is `aggregator_time`.
+    /// Both aggregator fields are zero if there is no aggregator.
     pub(super) aggregator: Datagrams,
     aggregator_time: Duration,
 }
 
 impl Counters {
-    /// Call this only while idle, because a saturated node may not answer.
+    /// Queries the nodes and the aggregator. The cluster must be idle, because a saturated node may
+    /// not answer.
     pub(super) fn read(cluster: &LocalCluster) -> Result<Self, Failure> {
-        let failure = |error| Failure::new(format!("cannot read the cluster's counters: {error}"));
+        let to_failure =
+            |error| Failure::new(format!("cannot read the cluster's counters: {error}"));
         let options = ClientOptions {
             timeout: STATUS_TIMEOUT,
             ..cluster.client_options()
@@ -43,12 +45,12 @@ impl Counters {
         let reports = local::ask_all(&options, &ids)
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
-            .map_err(failure)?;
+            .map_err(to_failure)?;
         let aggregator = match cluster.config.aggregator() {
-            Some(address) => Some(role_status(&options, address).map_err(failure)?),
+            Some(address) => Some(role_status(&options, address).map_err(to_failure)?),
             None => None,
         };
-        let time = cluster
+        let aggregator_time = cluster
             .aggregator
             .as_ref()
             .and_then(|aggregator| process::cpu_time(aggregator.pid()).ok());
@@ -56,7 +58,7 @@ impl Counters {
         Ok(Self {
             nodes: Datagrams::of(reports.iter().flat_map(|report| &report.counters)),
             aggregator: Datagrams::of(aggregator.iter().flat_map(|status| &status.counters)),
-            aggregator_time: time.unwrap_or_default(),
+            aggregator_time: aggregator_time.unwrap_or_default(),
         })
     }
 
@@ -68,7 +70,6 @@ impl Counters {
         }
     }
 
-    /// The aggregator's CPU time per received datagram.
     pub(super) fn aggregator_packet_us(self) -> Option<f64> {
         match self.aggregator.received() {
             0 => None,

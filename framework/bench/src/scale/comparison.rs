@@ -6,7 +6,6 @@ use serde::Serialize;
 use super::bypass::Rings;
 use crate::spread::Spread;
 
-/// One run's figures for comparing datapaths.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub(super) struct Sample {
     #[serde(skip)]
@@ -15,12 +14,10 @@ pub(super) struct Sample {
     pub(super) nodes_us: Option<f64>,
     /// The same, including the aggregator and load generator.
     pub(super) total_us: Option<f64>,
-    /// The aggregator's CPU time per received datagram.
     pub(super) aggregator_packet_us: Option<f64>,
     pub(super) rings: Rings,
 }
 
-/// One figure across all rounds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 struct Figure {
     value: Option<Spread>,
@@ -29,12 +26,16 @@ struct Figure {
 }
 
 impl Figure {
-    fn new(own: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
-        let ratio =
-            |(own, reference)| Some(figure(own)? / figure(reference).filter(|value| *value > 0.0)?);
-        let ratios: Vec<f64> = own.iter().zip(reference).filter_map(ratio).collect();
+    /// Summarizes one `figure` of the samples, and its ratio to `reference` round by round.
+    fn new(samples: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
+        let ratio = |(sample, reference)| {
+            let value = figure(sample)?;
+            let baseline = figure(reference).filter(|baseline| *baseline > 0.0)?;
+            Some(value / baseline)
+        };
+        let ratios: Vec<f64> = samples.iter().zip(reference).filter_map(ratio).collect();
         Self {
-            value: spread(own, figure),
+            value: spread(samples, figure),
             ratio: Spread::of(&ratios),
         }
     }
@@ -53,52 +54,51 @@ impl Figure {
     }
 }
 
-/// A system's [samples](Sample) across all rounds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(super) struct Comparison {
     rate: Figure,
     nodes_us: Figure,
     total_us: Figure,
     aggregator_packet_us: Figure,
-    /// This and the next two are ring shares; see [`Rings`].
     ring_received: Option<Spread>,
     ring_transmitted: Option<Spread>,
     clients_ring_received: Option<Spread>,
 }
 
 impl Comparison {
-    /// Both slices are in round order. `reference` is empty for the first datapath.
-    pub(super) fn new(own: &[Sample], reference: &[Sample]) -> Self {
+    /// Compares `samples` with the first datapath's `reference` samples, which may be empty. Both
+    /// are in round order.
+    pub(super) fn new(samples: &[Sample], reference: &[Sample]) -> Self {
         Self {
-            rate: Figure::new(own, reference, |run| Some(run.rate)),
-            nodes_us: Figure::new(own, reference, |run| run.nodes_us),
-            total_us: Figure::new(own, reference, |run| run.total_us),
-            aggregator_packet_us: Figure::new(own, reference, |run| run.aggregator_packet_us),
-            ring_received: spread(own, |run| Some(run.rings.nodes?.received)),
-            ring_transmitted: spread(own, |run| Some(run.rings.nodes?.transmitted)),
-            clients_ring_received: spread(own, |run| run.rings.clients_received),
+            rate: Figure::new(samples, reference, |run| Some(run.rate)),
+            nodes_us: Figure::new(samples, reference, |run| run.nodes_us),
+            total_us: Figure::new(samples, reference, |run| run.total_us),
+            aggregator_packet_us: Figure::new(samples, reference, |run| run.aggregator_packet_us),
+            ring_received: spread(samples, |run| Some(run.rings.nodes?.received)),
+            ring_transmitted: spread(samples, |run| Some(run.rings.nodes?.transmitted)),
+            clients_ring_received: spread(samples, |run| run.rings.clients_received),
         }
     }
 }
 
-/// `first` is the datapath that the ratios refer to.
-pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
-    let ratio = format!("x {first}");
-    let rate_ratio = format!("replies/s x {first}");
+/// Tabulates each system's costs, with ratios relative to the `baseline` datapath.
+pub(super) fn table(baseline: &str, rows: &[(&str, Comparison)]) -> Table {
+    let ratio_header = format!("x {baseline}");
+    let rate_ratio_header = format!("replies/s x {baseline}");
     let has_aggregator = rows
         .iter()
         .any(|(_, row)| row.aggregator_packet_us.value.is_some());
     let mut header = vec![
         "system",
-        &rate_ratio,
+        &rate_ratio_header,
         "nodes µs/op",
-        &ratio,
+        &ratio_header,
         "total µs/op",
-        &ratio,
+        &ratio_header,
     ];
     header.extend(["rings: in", "out", "clients in"]);
     if has_aggregator {
-        header.extend(["aggregator µs/packet", &ratio]);
+        header.extend(["aggregator µs/packet", &ratio_header]);
     }
 
     let mut table = Table::new(&header);

@@ -18,10 +18,11 @@ impl Cost {
             return None;
         }
 
-        let of = |value: fn(&Self) -> f64| median(&rounds.iter().map(value).collect::<Vec<_>>());
+        let median_of =
+            |value: fn(&Self) -> f64| median(&rounds.iter().map(value).collect::<Vec<_>>());
         Some(Self {
-            thread_us: of(|cost| cost.thread_us),
-            link_bytes: of(|cost| cost.link_bytes),
+            thread_us: median_of(|cost| cost.thread_us),
+            link_bytes: median_of(|cost| cost.link_bytes),
         })
     }
 }

@@ -36,7 +36,6 @@ pub struct Experiment {
     pub rounds: u32,
 }
 
-/// A system under test and its runs so far.
 struct Subject<'a> {
     group: GroupArgs,
     datapaths: &'a Datapaths,
@@ -86,6 +85,7 @@ impl Experiment {
         Ok(())
     }
 
+    /// Lists the unreplicated server first, then each cluster on each datapath.
     fn subjects(&self) -> Vec<Subject<'_>> {
         let subject = |group, datapaths| Subject {
             group,
@@ -114,30 +114,30 @@ impl Experiment {
             demands: Demands::default(),
         };
         let mut systems = self.subjects();
-        let mut run = 0;
-        let runs = systems.len() * self.rounds as usize;
+        let mut run_number = 0;
+        let total_runs = systems.len() * self.rounds as usize;
 
         for round in 0..self.rounds {
             // Alternate the order, because the kernel is still cleaning up after the previous run.
-            let mut turns: Vec<_> = systems.iter_mut().collect();
+            let mut order: Vec<_> = systems.iter_mut().collect();
             if round % 2 == 1 {
-                turns.reverse();
+                order.reverse();
             }
             for Subject {
                 group,
                 datapaths,
                 measurements,
-            } in turns
+            } in order
             {
-                run += 1;
-                let name = format!("run {run} of {runs}");
+                run_number += 1;
+                let name = format!("run {run_number} of {total_runs}");
                 let bar = progress::bar(&name);
                 bar.set_message("starting");
-                let measured = Testbed::start(*group, datapaths, self.resources, &bench, &bar)
+                let result = Testbed::start(*group, datapaths, self.resources, &bench, &bar)
                     .and_then(|testbed| testbed.measure(&bench, self.pace, &bar));
                 bar.clear();
 
-                let measurement = measured?;
+                let measurement = result?;
                 let system = &measurement.trial.system;
                 let rate = grouped(measurement.trial.rate as u64);
                 tell(format_args!("{name}: {system}: {rate} replies/s"));
@@ -154,10 +154,10 @@ impl Experiment {
             .todo("Raise --duration, --cpu or --link, or lower the load."));
         }
 
-        let rounds = |system: Subject<'_>| {
+        let into_rounds = |system: Subject<'_>| {
             Rounds::new(system.group, system.datapaths.clone(), system.measurements)
         };
-        Ok(Gains::new(systems.into_iter().map(rounds).collect()))
+        Ok(Gains::new(systems.into_iter().map(into_rounds).collect()))
     }
 
     pub(super) fn title(&self) -> String {

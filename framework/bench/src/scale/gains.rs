@@ -63,7 +63,7 @@ pub struct Row {
 }
 
 impl Rounds {
-    /// `trials` must be in round order.
+    /// Summarizes a system's `trials`, which must be in round order.
     pub(super) fn new(group: GroupArgs, datapaths: Datapaths, trials: Vec<Measurement>) -> Self {
         let utilizations: Vec<_> = trials.iter().map(|run| run.utilization).collect();
         let costs: Vec<_> = trials.iter().filter_map(|run| run.cost).collect();
@@ -136,19 +136,22 @@ impl Gains {
     ///
     /// Ratios are taken within each round, because the speed of a shared machine drifts.
     pub fn new(systems: Vec<Rounds>) -> Self {
-        let server = systems
+        let baseline_rates = systems
             .first()
             .map(|server| server.rates.clone())
             .unwrap_or_default();
 
         let mut rows: Vec<Row> = Vec::new();
         for rounds in systems {
-            let pairs = rounds
+            let gains: Vec<f64> = rounds
                 .rates
                 .iter()
-                .zip(&server)
-                .filter(|(_, server)| **server > 0.0);
-            let gains: Vec<f64> = pairs.map(|(own, server)| own / server).collect();
+                .zip(&baseline_rates)
+                .filter(|(_, baseline)| **baseline > 0.0)
+                .map(|(rate, baseline)| rate / baseline)
+                .collect();
+
+            // Datapaths are compared with the first row of the same cluster.
             let reference = match rows.iter().find(|row| row.rounds.is_variant_of(&rounds)) {
                 Some(row) => row.rounds.samples(),
                 None => Vec::new(),
@@ -219,24 +222,25 @@ impl Gains {
         table
     }
 
-    /// `None` unless a datapath was chosen.
+    /// Compares the datapaths, or returns `None` if all clusters use the default.
     pub(super) fn datapath_table(&self) -> Option<Table> {
         if self.clusters().all(|row| row.rounds.datapaths.is_default()) {
             return None;
         }
-        let first = self.clusters().next()?.rounds.datapaths.to_string();
+        let baseline = self.clusters().next()?.rounds.datapaths.to_string();
         let rows: Vec<_> = self
             .clusters()
             .map(|row| (row.name(), row.comparison))
             .collect();
-        Some(comparison::table(&first, &rows))
+        Some(comparison::table(&baseline, &rows))
     }
 
     /// Returns a warning for each system that may have run below its nodes' capacity.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
             let Doubt { cause, remedy } = row.limit.doubt()?;
-            let effect = if index == 0 {
+            let is_baseline = index == 0;
+            let effect = if is_baseline {
                 "all gains may be too high"
             } else {
                 "its gain may be too low"
@@ -258,16 +262,18 @@ impl Gains {
 
         let mut series: Vec<(String, Vec<Option<f64>>)> = Vec::new();
         for name in clusters.iter().map(|row| row.rounds.series_name()) {
-            let gain = |nodes: &usize| {
+            if series.iter().any(|(existing, _)| *existing == name) {
+                continue;
+            }
+
+            let gain_at_size = |nodes: &usize| {
                 let row = clusters
                     .iter()
                     .find(|row| row.rounds.nodes == *nodes && row.rounds.series_name() == name)?;
                 row.gain()
             };
-            if series.iter().all(|(other, _)| *other != name) {
-                let gains = sizes.iter().map(gain).collect();
-                series.push((name, gains));
-            }
+            let gains = sizes.iter().map(gain_at_size).collect();
+            series.push((name, gains));
         }
 
         // Mark doubtful gains, because a chart is often shown without its warnings.

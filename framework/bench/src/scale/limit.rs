@@ -39,7 +39,6 @@ pub enum Limit {
     Unknown,
 }
 
-/// Why a measured rate is unreliable, and what to do about it.
 pub(super) struct Doubt {
     pub(super) cause: &'static str,
     pub(super) remedy: &'static str,
@@ -47,20 +46,20 @@ pub(super) struct Doubt {
 
 impl Utilization {
     pub(super) fn median(rounds: &[Self]) -> Self {
-        let of = |value: fn(&Self) -> Option<f64>| {
+        let median_of = |value: fn(&Self) -> Option<f64>| {
             let values: Vec<_> = rounds.iter().map(value).collect::<Option<_>>()?;
             Some(median(&values))
         };
         Self {
-            processor: of(|round| round.processor),
-            link: of(|round| round.link),
-            generator: of(|round| Some(round.generator)).unwrap_or_default(),
-            machine: of(|round| Some(round.machine)).unwrap_or_default(),
+            processor: median_of(|round| round.processor),
+            link: median_of(|round| round.link),
+            generator: median_of(|round| Some(round.generator)).unwrap_or_default(),
+            machine: median_of(|round| Some(round.machine)).unwrap_or_default(),
         }
     }
 
-    /// A saturated generator or machine takes precedence over a saturated node, because an
-    /// underloaded node works in smaller batches and can use up its quota on fewer operations.
+    /// Identifies the bottleneck. A saturated generator or machine takes precedence, because an
+    /// underloaded node works in smaller batches and so can look saturated too.
     pub(super) fn limit(&self) -> Limit {
         let processor = self.processor.unwrap_or(0.0);
         let link = self.link.unwrap_or(0.0);
@@ -90,7 +89,8 @@ impl Limit {
         }
     }
 
-    /// `None` if a node was the bottleneck, as intended.
+    /// Explains why the result is unreliable, or returns `None` if a node was the bottleneck, as
+    /// intended.
     pub(super) const fn doubt(self) -> Option<Doubt> {
         match self {
             Self::Processor | Self::Link => None,

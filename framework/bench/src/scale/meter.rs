@@ -62,7 +62,7 @@ impl<'a> Meter<'a> {
         network: &'a Network,
         placement: &PlacementArgs,
     ) -> Self {
-        let or_all = |cores: Vec<usize>| {
+        let all_if_unpinned = |cores: Vec<usize>| {
             if cores.is_empty() {
                 thread::cores().unwrap_or_default()
             } else {
@@ -77,7 +77,7 @@ impl<'a> Meter<'a> {
             capacity,
             pids,
             network,
-            cores: [placement.nodes(), placement.load()].map(or_all),
+            cores: [placement.nodes(), placement.load()].map(all_if_unpinned),
             clock: Clock::new(),
         }
     }
@@ -102,7 +102,8 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// `generator_cores` is how many cores the generator's `threads` kept busy in total.
+    /// Computes the utilization between two readings, in which the generator's `threads` kept
+    /// `generator_cores` cores busy.
     pub(super) fn between(
         &self,
         before: &Reading,
@@ -116,23 +117,23 @@ impl<'a> Meter<'a> {
 }
 
 impl Reading {
-    /// The cost per operation at `rate`. `None` if nothing was answered or the kernel doesn't
-    /// report thread times.
+    /// Computes the cost per operation at `rate` operations per second. `None` if nothing was
+    /// answered or the kernel doesn't report thread times.
     pub(super) fn cost_since(&self, before: &Self, rate: f64) -> Option<Cost> {
         let operations = rate * self.at.since(before.at).as_secs_f64();
-        let time = |(id, now): (&u32, &Duration)| {
+        let thread_time = |(id, now): (&u32, &Duration)| {
             now.saturating_sub(before.threads.get(id).copied().unwrap_or_default())
         };
-        let busiest = self
+        let busiest_thread_time = self
             .threads
             .iter()
-            .map(time)
+            .map(thread_time)
             .max()
             .filter(|time| !time.is_zero())?;
 
         if operations > 0.0 {
             Some(Cost {
-                thread_us: busiest.as_secs_f64() * 1e6 / operations,
+                thread_us: busiest_thread_time.as_secs_f64() * 1e6 / operations,
                 link_bytes: self.busiest_link_since(before) as f64 / operations,
             })
         } else {
@@ -145,10 +146,10 @@ impl Reading {
         if received == 0 {
             return None;
         }
-        let by_sockets = self
+        let via_sockets = self
             .load_socket_datagrams?
             .saturating_sub(before.load_socket_datagrams?);
-        Some(received.saturating_sub(by_sockets) as f64 / received as f64)
+        Some(received.saturating_sub(via_sockets) as f64 / received as f64)
     }
 
     fn busiest_link_since(&self, before: &Self) -> u64 {
@@ -161,7 +162,7 @@ impl Reading {
     }
 }
 
-/// CPU time by thread id.
+/// Reads the CPU time of each thread of `pid`, by thread id.
 fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -176,6 +177,7 @@ fn thread_times(pid: u32) -> impl Iterator<Item = (u32, Duration)> {
 }
 
 impl Capacity {
+    /// Relates the usage between two readings to this capacity.
     fn utilization(
         self,
         before: &Reading,
@@ -184,18 +186,20 @@ impl Capacity {
         threads: u64,
     ) -> Utilization {
         let seconds = after.at.since(before.at).as_secs_f64().max(f64::EPSILON);
-        let nodes = after
+        let node_times = after
             .nodes
             .iter()
             .zip(&before.nodes)
             .map(|(now, then)| now.saturating_sub(*then));
-        let node_cores: Vec<f64> = nodes.map(|time| time.as_secs_f64() / seconds).collect();
-        let busiest_node = node_cores.iter().copied().fold(0.0, f64::max);
+        let node_cores: Vec<f64> = node_times
+            .map(|time| time.as_secs_f64() / seconds)
+            .collect();
+        let busiest_node_cores = node_cores.iter().copied().fold(0.0, f64::max);
         let busiest_link_mbit = after.busiest_link_since(before) as f64 * 8.0 / 1e6 / seconds;
 
         // Under a container's quota, the cores look idle even while we're throttled.
-        let own = (node_cores.iter().sum::<f64>() + generator_cores) / self.cores as f64;
-        let cores = after
+        let quota_share = (node_cores.iter().sum::<f64>() + generator_cores) / self.cores as f64;
+        let core_busy_shares = after
             .cores
             .iter()
             .zip(&before.cores)
@@ -205,19 +209,18 @@ impl Capacity {
             processor: self
                 .node
                 .cpu_percent
-                .map(|percent| busiest_node * 100.0 / f64::from(percent)),
+                .map(|percent| busiest_node_cores * 100.0 / f64::from(percent)),
             link: self
                 .node
                 .link_mbit
                 .map(|mbit| busiest_link_mbit / f64::from(mbit)),
             generator: generator_cores / threads as f64,
-            machine: cores.fold(own, f64::max),
+            machine: core_busy_shares.fold(quota_share, f64::max),
         }
     }
 }
 
 impl Ticks {
-    /// Sums the `/proc/stat` lines for `cores`.
     fn of(stat: &str, cores: &[usize]) -> Self {
         let mut sum = Self::default();
         for line in stat.lines() {

@@ -9,7 +9,7 @@ use serde::Serialize;
 const CPU_PERCENT: RangeInclusive<u32> = 10..=1600;
 const LINK_MBIT: RangeInclusive<u32> = 1..=10_000;
 
-/// `None` means no limit. The alias keeps clap from treating the option as omissible.
+/// A limit, or `None` for unlimited. The alias keeps clap from treating the argument as optional.
 type Allowance = Option<u32>;
 
 /// Each node's CPU and bandwidth limits.
@@ -52,7 +52,8 @@ fn parse_link(text: &str) -> Result<Allowance, String> {
         .ok_or_else(|| "expected 1mbit to 10gbit, such as 100mbit, or none".to_owned())
 }
 
-/// Parses `none` or an integer with one of `units`, given as suffix and multiplier.
+/// Parses an integer with one of `units` (suffix and multiplier), or `none` for no limit. The outer
+/// `None` means invalid.
 fn parse(text: &str, units: &[(&str, u32)], range: &RangeInclusive<u32>) -> Option<Allowance> {
     let text = text.to_ascii_lowercase();
     if text == "none" {

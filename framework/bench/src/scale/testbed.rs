@@ -30,7 +30,6 @@ pub(super) struct Testbed {
 }
 
 impl Testbed {
-    /// Checks for the privileges and tools needed to impose `resources`.
     pub(super) fn check(resources: Resources) -> Result<(), Failure> {
         if hovercraft_platform::process::own_uid() != 0 {
             return Err(Failure::new("`hovercraft bench scale` needs root")
@@ -46,8 +45,8 @@ impl Testbed {
         hosted::check_tools(resources.link_mbit)
     }
 
-    /// Starts and fills a cluster. The CPU limit comes last, so that it doesn't slow down either
-    /// step.
+    /// Starts a cluster and preloads its records. The CPU limit is applied last, so that it slows
+    /// down neither step.
     pub(super) fn start(
         group: GroupArgs,
         datapaths: &Datapaths,
@@ -85,6 +84,7 @@ impl Testbed {
         Ok(testbed)
     }
 
+    /// Runs the load once and measures its resource usage.
     pub(super) fn measure(
         mut self,
         bench: &Bench<'_>,
@@ -94,9 +94,11 @@ impl Testbed {
         let counters_before = self.counters()?;
         let meter = Meter::new(self.resources, &self.pids, &self.network, bench.placement);
         let mut readings = Vec::new();
-        let trial = bench.once(&self.system, pace, bar, 1, &mut || {
+        let attempt = 1;
+        let trial = bench.once(&self.system, pace, bar, attempt, &mut || {
             readings.push(meter.read())
         });
+        // A crashed node explains a failed run, so report it first.
         self.system.expect_all_alive()?;
         let trial = trial?;
 
@@ -129,7 +131,6 @@ impl Testbed {
         Counters::read(cluster)
     }
 
-    /// Fails if a process that should have bypassed the kernel didn't.
     fn verify_rings(
         &self,
         counters: Counters,

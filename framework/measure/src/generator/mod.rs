@@ -52,6 +52,7 @@ impl Target {
         }
     }
 
+    /// Creates one logical client and its socket.
     fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
@@ -266,9 +267,6 @@ enum Phase {
 
 /// Runs the load until all operations have completed.
 ///
-/// # Errors
-/// Fails if the run can't start, a thread fails, the target stays silent or the observer aborts.
-///
 /// # Panics
 /// Panics if there are no threads, or fewer clients than threads.
 pub fn run(
@@ -305,28 +303,29 @@ pub fn run(
         watch(&shared, observer, &receiver, &mut results);
     });
 
-    let mut parts = Vec::new();
-    let mut report = Report {
-        measured: Measured::merge(options.pace, options.duration.as_secs_f64(), Vec::new()),
-        counts: Counts::default(),
-        cpu_time: Duration::ZERO,
-        replies: BTreeMap::new(),
-        failure: None,
-    };
-
+    let seconds = options.duration.as_secs_f64();
+    let mut thread_results = Vec::new();
+    let mut counts = Counts::default();
+    let mut cpu_time = Duration::ZERO;
+    let mut replies = BTreeMap::new();
+    let mut failure = None;
     for result in results {
-        let mut worker = result?;
-        parts.push(worker.part);
-        report.counts.add(&worker.counts);
-        report.cpu_time += worker.cpu_time;
+        let worker = result?;
+        thread_results.push(worker.part);
+        counts.add(&worker.counts);
+        cpu_time += worker.cpu_time;
         for (from, count) in worker.replies {
-            *report.replies.entry(from).or_default() += count;
+            *replies.entry(from).or_default() += count;
         }
-        report.failure = report.failure.or(worker.failure.take());
+        failure = failure.or(worker.failure);
     }
-
-    report.measured = Measured::merge(options.pace, options.duration.as_secs_f64(), parts);
-    Ok(report)
+    Ok(Report {
+        measured: Measured::merge(options.pace, seconds, thread_results),
+        counts,
+        cpu_time,
+        replies,
+        failure,
+    })
 }
 
 /// Reports progress and collects `results` until all threads have finished.
@@ -336,19 +335,19 @@ fn watch<T>(
     receiver: &mpsc::Receiver<Result<T, GeneratorError>>,
     results: &mut Vec<Result<T, GeneratorError>>,
 ) {
-    let start = shared.start + shared.options.warm_up;
-    let end = start + shared.options.duration;
+    let measured_from = shared.start + shared.options.warm_up;
+    let measured_until = measured_from + shared.options.duration;
     let answered = || shared.answered.load(Ordering::Relaxed);
     let mut phase = Phase::WarmingUp;
 
     while results.len() < shared.options.threads {
         let now = shared.options.clock.now();
-        let next = match phase {
-            Phase::WarmingUp => start,
-            Phase::Measuring => end,
+        let phase_end = match phase {
+            Phase::WarmingUp => measured_from,
+            Phase::Measuring => measured_until,
             Phase::Draining => Instant::FAR_FUTURE,
         };
-        match receiver.recv_timeout(next.since(now).min(PROGRESS_INTERVAL)) {
+        match receiver.recv_timeout(phase_end.since(now).min(PROGRESS_INTERVAL)) {
             Ok(result) => {
                 // A failed thread stops all others.
                 shared.stop.fetch_or(result.is_err(), Ordering::Relaxed);
@@ -360,17 +359,18 @@ fn watch<T>(
 
         let now = shared.options.clock.now();
         match phase {
-            Phase::WarmingUp if now >= start => {
+            Phase::WarmingUp if now >= measured_from => {
                 phase = Phase::Measuring;
                 observer.measurement_started(answered());
             }
-            Phase::Measuring if now >= end => {
+            Phase::Measuring if now >= measured_until => {
                 phase = Phase::Draining;
                 observer.measurement_ended(answered());
             }
             _ => {
-                let by_time = now.since(shared.start).as_secs_f64()
-                    / end.since(shared.start).as_secs_f64().max(1e-9);
+                let elapsed = now.since(shared.start).as_secs_f64();
+                let planned = measured_until.since(shared.start).as_secs_f64();
+                let by_time = elapsed / planned.max(1e-9);
                 let by_count = match shared.options.operations_max {
                     Some(max) => answered() as f64 / max.max(1) as f64,
                     None => 0.0,
@@ -378,9 +378,13 @@ fn watch<T>(
                 observer.progress(by_time.max(by_count).min(1.0), answered());
             }
         }
-        if observer.should_abort() && !shared.stop.swap(true, Ordering::Relaxed) {
-            results.push(Err(GeneratorError::Interrupted));
-            return;
+
+        if observer.should_abort() {
+            let was_stopping = shared.stop.swap(true, Ordering::Relaxed);
+            if !was_stopping {
+                results.push(Err(GeneratorError::Interrupted));
+                return;
+            }
         }
     }
 }

@@ -16,10 +16,11 @@ use super::{Counts, Ended, GeneratorError, PROGRESS_INTERVAL, Requests, Shared};
 use crate::load::{End, InFlight, Load, Part, Plan};
 use hovercraft_platform::thread;
 
-/// Datagrams per receive call.
 const RECEIVE_BUDGET: usize = 256;
 /// Operations to submit before reading the sockets again.
 const SUBMIT_BUDGET: usize = 256;
+/// Scatters the seeds of different runs.
+const SEED_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) struct WorkerReport {
     pub(super) part: Part,
@@ -39,11 +40,8 @@ pub(super) struct Worker<'a> {
     replies: BTreeMap<Address, u64>,
     failure: Option<String>,
     last_reply: Instant,
-    /// Since when operations have been failing without a reply.
     silent_since: Option<Instant>,
-    /// Set once the silence is fatal.
     silence_error: Option<GeneratorError>,
-    /// Taken at the start and end of the measurement.
     begin: Option<Snapshot>,
     end: Option<Snapshot>,
 }
@@ -57,21 +55,17 @@ struct Snapshot {
 struct LogicalClient {
     core: Endpoint,
     timeout: Instant,
-    /// Whether `core` may have new output.
     touched: bool,
     waiting: Ring,
 }
 
-/// An operation in flight.
 struct Waiting {
     operation: InFlight,
     /// Boxed because most operations have none.
     sequel: Option<Box<Sequel>>,
 }
 
-/// Requests that an operation may still send.
 struct Sequel {
-    /// Sent after the reply.
     then: Option<(Class, Bytes)>,
     /// A copy of the request, resubmitted if it times out without being sent.
     retry: Option<(Class, Bytes)>,
@@ -97,13 +91,12 @@ impl Waiting {
 /// timeout bounds its size.
 #[derive(Default)]
 struct Ring {
-    /// Ticket of the first slot.
     first: u64,
     slots: VecDeque<Option<Waiting>>,
 }
 
 impl Ring {
-    /// `ticket` must be the newest so far.
+    /// Adds an operation. `ticket` must be the newest so far.
     #[inline]
     fn insert(&mut self, ticket: Ticket, waiting: Waiting) {
         if self.slots.is_empty() {
@@ -116,6 +109,7 @@ impl Ring {
         self.slots.push_back(Some(waiting));
     }
 
+    /// Removes an operation, and frees the empty slots at the front.
     #[inline]
     fn remove(&mut self, ticket: Ticket) -> Option<Waiting> {
         let index = ticket.0.checked_sub(self.first)? as usize;
@@ -129,6 +123,7 @@ impl Ring {
 }
 
 impl<'a> Worker<'a> {
+    /// Pins the calling thread and creates the clients for thread number `part`.
     pub(super) fn new(shared: &'a Shared<'a>, part: usize) -> Result<Self, GeneratorError> {
         let options = shared.options;
         thread::pin(&options.cores)?;
@@ -142,12 +137,12 @@ impl<'a> Worker<'a> {
         let mut setup = Setup::new(options.clock);
         setup.set_spin(options.spin);
         let mut clients = Vec::new();
-        for client in 0..client_count {
-            let number = (client * options.threads + part) as u64;
+        for index in 0..client_count {
+            let client_number = (index * options.threads + part) as u64;
             let seed = options
                 .seed
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                .wrapping_add(number);
+                .wrapping_mul(SEED_MULTIPLIER)
+                .wrapping_add(client_number);
             let (core, socket) = options.target.client(seed)?;
             setup.add_socket(socket, SocketOptions::default());
             clients.push(LogicalClient {
@@ -159,11 +154,11 @@ impl<'a> Worker<'a> {
         }
 
         let protector = match options.target.cluster() {
-            Some(client) => client.protector().map_err(ConnectError::from)?,
+            Some(cluster) => cluster.protector().map_err(ConnectError::from)?,
             None => None,
         };
         let provider = match options.target.cluster() {
-            Some(client) => client.attach_datapath()?,
+            Some(cluster) => cluster.attach_datapath()?,
             None => Provider::default(),
         };
 
@@ -197,6 +192,7 @@ impl<'a> Worker<'a> {
         })
     }
 
+    /// Runs the event loop until the load finishes or is stopped.
     pub(super) fn run(
         mut self,
         requests: &mut dyn Requests,
@@ -221,7 +217,7 @@ impl<'a> Worker<'a> {
                 }
             }
 
-            let more = self.submit_and_drain(now, requests)?;
+            let has_backlog = self.submit_and_drain(now, requests)?;
             self.datapath.transmit(&mut self.transmit)?;
 
             if let Some(error) = self.silence_error.take() {
@@ -231,18 +227,19 @@ impl<'a> Worker<'a> {
                 return Ok(self.into_report());
             }
 
-            let wake = if more { now } else { self.load.wake() };
-            let wake = self
+            let load_deadline = if has_backlog { now } else { self.load.wake() };
+            let deadline = self
                 .clients
                 .iter()
                 .map(|client| client.timeout)
-                .fold(wake, Instant::min);
+                .fold(load_deadline, Instant::min);
             // Wake up regularly to notice an abort.
-            let wake = wake.min(now + PROGRESS_INTERVAL);
-            self.datapath.inner_mut().wait(Some(wake))?;
+            let wake_at = deadline.min(now + PROGRESS_INTERVAL);
+            self.datapath.inner_mut().wait(Some(wake_at))?;
         }
     }
 
+    /// Passes the datagrams from each readable socket to its client.
     fn receive(&mut self) -> Result<(), GeneratorError> {
         for (index, client) in self.clients.iter_mut().enumerate() {
             let socket = SocketId(index);
@@ -270,7 +267,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Submits due operations and drains the clients. Returns whether more may be due.
+    /// Submits due operations and handles the clients' output, repeating while completions make
+    /// more operations due. Returns whether the budget ran out.
     fn submit_and_drain(
         &mut self,
         now: Instant,
@@ -302,13 +300,13 @@ impl<'a> Worker<'a> {
                 }
             }
 
-            let mut completed = false;
+            let mut any_completed = false;
             for index in 0..self.clients.len() {
                 if std::mem::take(&mut self.clients[index].touched) {
-                    completed |= self.drain(now, index, requests);
+                    any_completed |= self.drain(now, index, requests);
                 }
             }
-            if !completed || budget == 0 {
+            if !any_completed || budget == 0 {
                 return Ok(budget == 0);
             }
         }
@@ -316,7 +314,7 @@ impl<'a> Worker<'a> {
 
     /// Handles a client's output. Returns whether an operation completed.
     fn drain(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
-        let mut completed = false;
+        let mut any_completed = false;
         loop {
             let client = &mut self.clients[index];
             match client.core.poll_output(now) {
@@ -337,17 +335,18 @@ impl<'a> Worker<'a> {
                     self.transmit.push(SocketId(index), address, packet);
                 }
                 EndpointOutput::Done(completion) => {
-                    completed = true;
+                    any_completed = true;
                     self.handle_completion(now, index, completion, requests);
                 }
                 EndpointOutput::Timeout(at, _) => {
                     client.timeout = at;
-                    return completed;
+                    return any_completed;
                 }
             }
         }
     }
 
+    /// Submits the operation's follow-up or retry if it has one, and otherwise records its result.
     fn handle_completion(
         &mut self,
         now: Instant,
@@ -366,10 +365,9 @@ impl<'a> Worker<'a> {
             self.silent_since = None;
             self.silence_error = None;
         } else if let Some(limit) = self.shared.options.silence_max {
-            let since = *self
-                .silent_since
-                .get_or_insert(completion.submitted.max(self.last_reply));
-            let silence = now.since(since);
+            let silence_start = completion.submitted.max(self.last_reply);
+            let silent_since = *self.silent_since.get_or_insert(silence_start);
+            let silence = now.since(silent_since);
             let last_error = client.core.last_error(now);
             if silence >= limit || matches!(last_error, LastError::Key(_)) {
                 self.silence_error = Some(GeneratorError::Silent {
@@ -380,14 +378,14 @@ impl<'a> Worker<'a> {
         }
 
         if let Some(sequel) = sequel {
-            let (next, then) = match completion.outcome {
+            let (next_request, follow_up) = match completion.outcome {
                 Outcome::Ok(_) => (sequel.then, None),
                 Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
                     (sequel.retry, sequel.then)
                 }
                 _ => (None, None),
             };
-            if let Some((class, body)) = next
+            if let Some((class, body)) = next_request
                 && let Ok(ticket) = client.core.submit(now, class, body.clone())
             {
                 let retry = if self.shared.options.retries_unsent {
@@ -397,7 +395,7 @@ impl<'a> Worker<'a> {
                 };
                 client
                     .waiting
-                    .insert(ticket, Waiting::new(operation, then, retry));
+                    .insert(ticket, Waiting::new(operation, follow_up, retry));
                 return;
             }
         }
@@ -418,7 +416,7 @@ impl<'a> Worker<'a> {
         self.load.ended(operation, now, end);
     }
 
-    /// Also remembers the first error that overload can't explain.
+    /// Maps an error to an [`End`], and remembers the first one that overload can't explain.
     fn classify_error(&mut self, error: &CallError) -> End {
         use CallErrorKind as Kind;
 

@@ -18,7 +18,8 @@ pub fn exponential(gaps: &[f64]) -> Option<f64> {
 
     let mut sorted = gaps.to_vec();
     sorted.sort_by(f64::total_cmp);
-    // Here ln(1 - F(x)) is -x / mean. Clamp F(x), or a zero gap would make ln(F(x)) infinite.
+    // With F as the exponential CDF, ln(1 - F(x)) is -x / mean. Clamp F(x), or a zero gap would
+    // make ln(F(x)) infinite.
     let ln_cdf = |gap: f64| (-(-gap / mean).exp_m1()).max(f64::MIN_POSITIVE).ln();
     let sum: f64 = (0..count)
         .map(|i| (2 * i + 1) as f64 * (ln_cdf(sorted[i]) - sorted[count - 1 - i] / mean))

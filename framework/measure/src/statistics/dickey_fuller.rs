@@ -26,80 +26,80 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
     }
 
     // Regress each difference on the previous value, a constant and the previous differences.
-    let rows = lags..differences.len();
-    let row = |at: usize| {
-        let mut row = vec![series[at], 1.0];
-        row.extend((1..=lags).map(|lag| differences[at - lag]));
-        row
+    let steps = lags..differences.len();
+    let regressors_at = |step: usize| {
+        let mut regressors = vec![series[step], 1.0];
+        regressors.extend((1..=lags).map(|lag| differences[step - lag]));
+        regressors
     };
 
+    // Solve the normal equations of the least-squares fit, XᵀX b = Xᵀy.
     let width = lags + 2;
-    let mut normal = vec![vec![0.0; width]; width];
-    let mut right = vec![0.0; width];
-    for at in rows.clone() {
-        let row = row(at);
+    let mut normal_matrix = vec![vec![0.0; width]; width];
+    let mut rhs = vec![0.0; width];
+    for step in steps.clone() {
+        let regressors = regressors_at(step);
         for i in 0..width {
-            right[i] += row[i] * differences[at];
+            rhs[i] += regressors[i] * differences[step];
             for j in 0..width {
-                normal[i][j] += row[i] * row[j];
+                normal_matrix[i][j] += regressors[i] * regressors[j];
             }
         }
     }
+    let coefficients = solve(normal_matrix.clone(), rhs)?;
 
-    let coefficients = solve(normal.clone(), right)?;
-    let residuals: f64 = rows
-        .clone()
-        .map(|at| {
-            let fitted: f64 = row(at)
-                .iter()
-                .zip(&coefficients)
-                .map(|(value, coefficient)| value * coefficient)
-                .sum();
-            (differences[at] - fitted).powi(2)
-        })
-        .sum();
-
-    let freedom = rows
+    let squared_residual = |step: usize| {
+        let fitted: f64 = regressors_at(step)
+            .iter()
+            .zip(&coefficients)
+            .map(|(value, coefficient)| value * coefficient)
+            .sum();
+        (differences[step] - fitted).powi(2)
+    };
+    let residual_sum: f64 = steps.clone().map(squared_residual).sum();
+    let degrees_of_freedom = steps
         .len()
         .checked_sub(width)
-        .filter(|&freedom| freedom > 0)?;
+        .filter(|&degrees| degrees > 0)?;
+
+    // Solving for the unit vector yields the first element of the inverse matrix.
     let mut unit = vec![0.0; width];
     unit[0] = 1.0;
-    // Solving for the unit vector yields the first element of the inverse matrix.
-    let variance = residuals / freedom as f64 * solve(normal, unit)?[0];
+    let variance = residual_sum / degrees_of_freedom as f64 * solve(normal_matrix, unit)?[0];
     Some(coefficients[0] / variance.sqrt())
 }
 
-/// Gaussian elimination with pivoting. `None` if the matrix is singular.
-fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
-    let width = right.len();
+/// Solves `matrix * x = rhs` by Gaussian elimination with pivoting. `None` if the matrix is
+/// singular.
+fn solve(mut matrix: Vec<Vec<f64>>, mut rhs: Vec<f64>) -> Option<Vec<f64>> {
+    let width = rhs.len();
     for column in 0..width {
-        let pivot = (column..width)
+        let pivot_index = (column..width)
             .max_by(|&a, &b| matrix[a][column].abs().total_cmp(&matrix[b][column].abs()))?;
-        matrix.swap(column, pivot);
-        right.swap(column, pivot);
+        matrix.swap(column, pivot_index);
+        rhs.swap(column, pivot_index);
         if matrix[column][column].abs() < 1e-300 {
             return None;
         }
 
         let (above, below) = matrix.split_at_mut(column + 1);
-        let pivot = &above[column];
+        let pivot_row = &above[column];
         for (offset, row) in below.iter_mut().enumerate() {
-            let factor = row[column] / pivot[column];
-            for (value, pivot_value) in row.iter_mut().zip(pivot).skip(column) {
+            let factor = row[column] / pivot_row[column];
+            for (value, pivot_value) in row.iter_mut().zip(pivot_row).skip(column) {
                 *value -= factor * pivot_value;
             }
-            right[column + 1 + offset] -= factor * right[column];
+            rhs[column + 1 + offset] -= factor * rhs[column];
         }
     }
 
     for column in (0..width).rev() {
-        let known: f64 = (column + 1..width)
-            .map(|other| matrix[column][other] * right[other])
+        let solved_terms: f64 = (column + 1..width)
+            .map(|other| matrix[column][other] * rhs[other])
             .sum();
-        right[column] = (right[column] - known) / matrix[column][column];
+        rhs[column] = (rhs[column] - solved_terms) / matrix[column][column];
     }
-    Some(right)
+    Some(rhs)
 }
 
 #[cfg(test)]

@@ -8,10 +8,7 @@
 pub const CONFIDENCE: f64 = 0.95;
 
 /// Returns the 1-based ranks that enclose the `share` quantile of `count` independent values, or
-/// `None` if there are too few.
-///
-/// # Panics
-/// Panics unless `0 < share < 1`.
+/// `None` if there are too few. Panics unless `0 < share < 1`.
 pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     assert!(
         share > 0.0 && share < 1.0,
@@ -19,9 +16,9 @@ pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     );
 
     let tail = (1.0 - CONFIDENCE) / 2.0;
-    let ln_in = share.ln();
-    let ln_out = (1.0 - share).ln();
-    let mut ln_choose = 0.0;
+    let ln_below = share.ln();
+    let ln_above = (1.0 - share).ln();
+    let mut ln_binomial = 0.0;
     // P(at most `k` values lie below the quantile).
     let mut cumulative = 0.0;
     let mut lower = None;
@@ -29,9 +26,9 @@ pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     // Each bound leaves at most `tail` of the probability outside the interval.
     for k in 0..count {
         if k > 0 {
-            ln_choose += ((count - k + 1) as f64).ln() - (k as f64).ln();
+            ln_binomial += ((count - k + 1) as f64).ln() - (k as f64).ln();
         }
-        cumulative += (ln_choose + k as f64 * ln_in + (count - k) as f64 * ln_out).exp();
+        cumulative += (ln_binomial + k as f64 * ln_below + (count - k) as f64 * ln_above).exp();
 
         if cumulative <= tail {
             lower = Some(k + 1);
