@@ -1,7 +1,7 @@
 //! [`Typed`] adapts a [`Service`] to a state machine.
 //!
-//! Besides decoding requests and encoding replies, it makes the service behave like the active
-//! version:
+//! During a rolling upgrade, the cluster's active version may be older than this binary. The
+//! adapter then makes the service behave like that version:
 //!
 //! | Active version | Executed by | Accepted requests | Snapshot layout |
 //! |---|---|---|---|
@@ -48,14 +48,13 @@ enum Active {
     #[default]
     None,
     Own,
-    /// An older version that ours extends compatibly.
     Older(Arc<Older>),
     /// A version before the migration. The previous service owns the state and the idempotency keys
     /// until then.
     Previous(Box<dyn Machine>),
 }
 
-/// Maps our schemas to those of an older, compatible version.
+/// The differences between this binary's schemas and those of an older, compatible version.
 #[derive(Debug, Default)]
 struct Older {
     requests: Mapping,
@@ -101,14 +100,16 @@ impl<S: Service> Typed<S> {
         }
     }
 
+    /// Determines how the `active` version relates to this binary's, for a version that needs no
+    /// migration.
     fn compare_with(active: &Descriptor) -> Active {
         match active.version() {
             0 => Active::None,
             version if version >= S::VERSION => Active::Own,
             _ => {
                 let own = Descriptor::of::<S>(active.name()).expect(COMPATIBLE);
-                if let Some(doubt) = own.default_warning(active) {
-                    tracing::warn!("{doubt}");
+                if let Some(warning) = own.default_warning(active) {
+                    tracing::warn!("{warning}");
                 }
                 Active::Older(Arc::new(Older::of::<S>(active)))
             }
@@ -131,6 +132,7 @@ impl<S: Service> Typed<S> {
         partitions.restrict(Some(Filter::new(is_known, tables)));
     }
 
+    /// Runs the service's migration, which replaces our state with one converted from `previous`.
     fn migrate(
         &mut self,
         mut previous: Box<dyn Machine>,
@@ -146,6 +148,7 @@ impl<S: Service> Typed<S> {
         let _layouts = self.2.enter();
         (self.0, self.1) = migration.run(previous, context);
 
+        // Cached replies are only usable if the new types can still decode them and their requests.
         let old = versions
             .own()
             .schemas()
@@ -160,16 +163,17 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
-    /// Appends the service's state to `to`, in the active version's layout.
-    fn encode_state(&self, mut to: Vec<u8>) -> Result<Vec<u8>, String> {
+    /// Appends the service's state to `buffer`, in the active version's layout.
+    fn encode_state(&self, mut buffer: Vec<u8>) -> Result<Vec<u8>, String> {
         let Active::Older(older) = &self.2 else {
-            encode_append(&mut to, &self.0);
-            return Ok(to);
+            encode_append(&mut buffer, &self.0);
+            return Ok(buffer);
         };
-        encode_older(&self.0, &older.state, NewVariants::Refused, to).map_err(|why| {
+
+        encode_older(&self.0, &older.state, NewVariants::Refused, buffer).map_err(|why| {
             format!(
                 "the previous binary could not read this state: {why}. The service must store \
-                 new variants only when `Context::version` is its own"
+                     new variants only when `Context::version` is its own"
             )
         })
     }
@@ -208,11 +212,14 @@ impl Older {
 
     /// Whether `request` uses only enum variants that exist in the older version.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
+        if self.requests.added().is_none() {
+            return true;
+        }
+
         // Decode first, because `is_older` doesn't limit nesting.
-        self.requests.added().is_none()
-            || decode_request::<S::Request>(request).is_some()
-                && is_older::<S::Request>(request, &self.requests)
-            || mutated!(UnknownRequestExecuted)
+        let is_known = decode_request::<S::Request>(request).is_some()
+            && is_older::<S::Request>(request, &self.requests);
+        is_known || mutated!(UnknownRequestExecuted)
     }
 }
 
@@ -270,6 +277,7 @@ impl<S: Service> StateMachine for Typed<S> {
             return;
         };
 
+        // If this idempotency key has been used before, answer from the cache.
         if let Some(key) = key {
             self.1.expire(context.now());
             if self.1.repeat(context, key, request, reply) {
@@ -347,11 +355,14 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
+    /// Summarizes the tables by serializing the service, which visits each table of the active
+    /// version.
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
         match &self.2 {
             Active::Previous(previous) => previous.tables(is_needed),
-            _ if !has_tables() || !is_needed && self.0.state_hash().is_some() => None,
+            _ if !has_tables() => None,
+            _ if !is_needed && self.0.state_hash().is_some() => None,
             Active::Older(older) => scope::inspect(|| {
                 encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
             }),
@@ -368,13 +379,11 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Encodes the service's state.
-    ///
-    /// # Panics
-    /// Panics if the state can't be represented in the active version's layout.
+    /// Encodes the idempotency keys and the state. Panics if the active version's layout can't
+    /// represent the state.
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
-        let written = if let Active::Previous(previous) = &self.2 {
+        let result = if let Active::Previous(previous) = &self.2 {
             previous
                 .view()
                 .write(&mut snapshot)
@@ -384,7 +393,7 @@ impl<S: Service> StateMachine for Typed<S> {
             encode_append(&mut snapshot, &self.1);
             self.encode_state(snapshot)
         };
-        written.unwrap_or_else(|why| panic!("{why}"))
+        result.unwrap_or_else(|why| panic!("{why}"))
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
@@ -449,13 +458,15 @@ impl<S: Service> StateMachine for Typed<S> {
 
         match std::mem::replace(&mut self.2, Self::compare_with(to)) {
             Active::Previous(previous) => self.migrate(previous, to.name(), context)?,
-            // Reset the new fields. They differ between replicas, because each has been writing to
+            // Reset the fields that the new version adds, by encoding the state without them and
+            // decoding it again. They differ between replicas, because each has been writing to
             // them since its own restart.
             Active::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
                 let (state, tables) = scope::collect(|| {
                     encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
                 });
-                let _layouts = Arc::new(older.tables.change_to(&Older::of::<S>(to).tables)).enter();
+                let new_tables = Older::of::<S>(to).tables;
+                let _layouts = Arc::new(older.tables.change_to(&new_tables)).enter();
                 self.0 = scope::provide(tables, || decode_older(&state?, &older.state))
                     .map_err(scope::explain)?;
             }
@@ -467,8 +478,10 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 }
 
-/// The refusal text is replicated state, so it must be identical on old and new binaries. That's
-/// why it doesn't say whether the request is undecodable or just too new.
+/// Refuses a request that the active version doesn't know.
+///
+/// The text is replicated state, so old and new binaries must agree on it. It therefore doesn't say
+/// whether the request is undecodable or just too new.
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(
@@ -481,7 +494,8 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 /// Executes a request that the leader classified as a read, or fails it if this binary considers it
 /// a write.
 ///
-/// This can't be a refusal, because another leader may still log a retransmission as a write.
+/// The failure must not be a refusal, which promises that the request never runs: another leader
+/// may still log a retransmission as a write.
 #[inline]
 pub(super) fn read<S: Service>(
     service: &S,
@@ -495,10 +509,8 @@ pub(super) fn read<S: Service>(
     }
 }
 
-/// A point-in-time view of a [`Typed`].
 struct TypedView {
     keys: FrozenKeys,
-    /// The encoded service, or why encoding failed.
     state: Result<Vec<u8>, String>,
 }
 

@@ -22,8 +22,8 @@ pub enum Mistake {
 /// Runs `call` with the checks enabled, and returns its result and the first bug found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
     /// Disables the checks on drop, even if the service panics.
-    struct On;
-    impl Drop for On {
+    struct DisableOnDrop;
+    impl Drop for DisableOnDrop {
         fn drop(&mut self) {
             IS_ON.set(false);
         }
@@ -31,7 +31,7 @@ pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
 
     FOUND.set(None);
     IS_ON.set(true);
-    let _on = On;
+    let _guard = DisableOnDrop;
     (call(), FOUND.take())
 }
 

@@ -38,7 +38,6 @@ pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
 
 const SERIALIZES: &str = "the Serialize implementation of this type returned an error";
 
-/// Like [`encode`], but appends to `bytes`.
 pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     struct Append<'a>(&'a mut Vec<u8>);
     impl postcard::ser_flavors::Flavor for Append<'_> {
@@ -59,12 +58,14 @@ pub(crate) fn encode_append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
             Ok(())
         }
     }
+
     postcard::serialize_with_flavor(value, Append(bytes)).expect(SERIALIZES)
 }
 
 /// Encodes a reply, without allocating if it is small.
 pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
-    // Every level takes at least a byte, so a value that fits here can't be too deep.
+    // Each nesting level takes at least one byte, so a value that fits this buffer can't be too
+    // deep.
     match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
         Ok(encoded) => reply.write(encoded),
         Err(_) if nesting::is_too_deep(value) => reply.fail(&format!(
@@ -119,13 +120,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// Same as [`decode`], but also fails if the value is nested deeper than [`NESTING_MAX`] levels.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let first =
+    let decoded =
         nesting::take(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()));
-    reject_trailing(first)
+    reject_trailing(decoded)
 }
 
-fn reject_trailing<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
-    match first.map_err(DecodeError)? {
+fn reject_trailing<T>(decoded: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
+    match decoded.map_err(DecodeError)? {
         (value, []) => Ok(value),
         (_, rest) => Err(DecodeError(format!(
             "{} bytes follow a complete {}",
@@ -153,7 +154,6 @@ pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&s
     Some((request, Some(key)))
 }
 
-/// Decodes a value from the start of `bytes`, and returns it with the remainder.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     postcard::take_from_bytes(bytes)
         .map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
@@ -161,7 +161,7 @@ pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8
 
 #[cold]
 fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
-    let why = match error {
+    let reason = match error {
         // Postcard discards the messages of custom errors.
         postcard::Error::SerdeDeCustom => {
             "they have an unknown variant, or a value that a type refuses".to_owned()
@@ -170,7 +170,7 @@ fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
         other => other.to_string(),
     };
     format!(
-        "{} bytes are not a valid {}: {why}",
+        "{} bytes are not a valid {}: {reason}",
         bytes.len(),
         without_paths(name)
     )
@@ -180,7 +180,6 @@ pub(crate) fn type_name<T: ?Sized>() -> String {
     without_paths(std::any::type_name::<T>())
 }
 
-/// Strips all module paths from a type name.
 pub(crate) fn without_paths(name: &str) -> String {
     let paths = name.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
     paths.filter_map(|path| path.rsplit("::").next()).collect()

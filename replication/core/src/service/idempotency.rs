@@ -1,11 +1,11 @@
 //! Idempotency keys, which deduplicate writes across clients.
 //!
 //! A session only deduplicates one client's retransmissions. If that client dies and another
-//! repeats its request, only a key can tell that the two are the same. Keys and their replies are
-//! replicated state.
+//! repeats its request, only a key identifies the two requests as the same. Keys and their replies
+//! are replicated state.
 //!
-//! Each key is scoped to the client key that used it, its *owner*, so that other owners can't read
-//! its reply, claim it first or evict it.
+//! Each idempotency key belongs to the client key that used it, its *owner*. Other owners can't
+//! read its reply, claim it first or evict it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +39,6 @@ pub const KEY_BYTES_MAX: usize = 16 << 20;
 /// repeats the request is refused with [`KEY_REUSED`]. The prefix is not part of the key.
 pub const KEY_OF_SESSION: char = '\0';
 
-/// Wildcard digest that matches any request.
 const ANY_REQUEST: u128 = 0;
 
 /// The error returned by [`check_key`].
@@ -75,15 +74,15 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 ///
 /// Only `executed` is serialized; the other fields are derived from it.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(from = "Vec<Executed>")]
+#[serde(from = "Vec<CachedWrite>")]
 pub(super) struct IdempotencyTable {
     /// Keyed by a serial number, oldest first.
-    executed: BTreeMap<u64, Arc<Executed>>,
+    executed: BTreeMap<u64, Arc<CachedWrite>>,
     owners: BTreeMap<u32, Share>,
     bytes: usize,
 }
 
-/// One owner's index into `IdempotencyTable::executed`. Never empty.
+/// An index of one owner's writes in `IdempotencyTable::executed`. Never empty.
 #[derive(Clone, Debug, Default)]
 struct Share {
     by_key: BTreeMap<String, u64>,
@@ -93,7 +92,7 @@ struct Share {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Executed {
+struct CachedWrite {
     owner: u32,
     key: String,
     at: Instant,
@@ -103,9 +102,13 @@ struct Executed {
     reply: Vec<u8>,
 }
 
-impl Executed {
+impl CachedWrite {
+    /// Returns the bytes that count against [`KEY_BYTES_MAX`].
     fn size(&self) -> usize {
-        2 * self.key.len() + self.reply.len() + 128
+        const OVERHEAD: usize = 128;
+
+        // The key is stored twice: here and in its owner's index.
+        2 * self.key.len() + self.reply.len() + OVERHEAD
     }
 }
 
@@ -122,19 +125,19 @@ impl IdempotencyTable {
     /// `false` if the key is unknown.
     pub(super) fn repeat(
         &self,
-        at: &QueryContext,
+        context: &QueryContext,
         key: &str,
         request: &[u8],
         reply: &mut Reply,
     ) -> bool {
-        let (key, request) = identify(at, key, request);
-        let share = self.owners.get(&owner(at));
+        let (key, request_digest) = identify(context, key, request);
+        let share = self.owners.get(&owner(context));
         let Some(number) = share.and_then(|share| share.by_key.get(key)) else {
             return false;
         };
 
         let executed = &self.executed[number];
-        if ![request, ANY_REQUEST].contains(&executed.request) {
+        if ![request_digest, ANY_REQUEST].contains(&executed.request) {
             reply.refuse(KEY_REUSED);
             return true;
         }
@@ -148,18 +151,25 @@ impl IdempotencyTable {
         true
     }
 
-    pub(super) fn record(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &Reply) {
+    /// Caches `reply` under `key`, and evicts older writes if the table exceeds its limits.
+    pub(super) fn record(
+        &mut self,
+        context: &QueryContext,
+        key: &str,
+        request: &[u8],
+        reply: &Reply,
+    ) {
         let (failed, reply) = if reply.overflowed() {
             (true, format!("{REPLY_TOO_LARGE}was too long").into_bytes())
         } else {
             (reply.failed(), reply.as_bytes().to_vec())
         };
-        let (key, request) = identify(at, key, request);
-        self.push(Executed {
-            owner: owner(at),
+        let (key, request_digest) = identify(context, key, request);
+        self.push(CachedWrite {
+            owner: owner(context),
             key: key.to_owned(),
-            at: at.now(),
-            request,
+            at: context.now(),
+            request: request_digest,
             failed,
             reply,
         });
@@ -182,7 +192,7 @@ impl IdempotencyTable {
     /// Retries may be encoded differently too, so they then match by key alone.
     pub(super) fn drop_replies(&mut self, why: &str) {
         let executed = std::mem::take(self).executed.into_values();
-        let failed = executed.map(|write| Executed {
+        let failed = executed.map(|write| CachedWrite {
             request: ANY_REQUEST,
             failed: true,
             reply: why.into(),
@@ -191,12 +201,11 @@ impl IdempotencyTable {
         *self = Self::from(Vec::from_iter(failed));
     }
 
-    /// Returns a shallow copy for a snapshot.
     pub(super) fn freeze(&self) -> FrozenKeys {
         FrozenKeys(self.executed.values().cloned().collect())
     }
 
-    fn push(&mut self, executed: Executed) {
+    fn push(&mut self, executed: CachedWrite) {
         let number = self
             .executed
             .last_key_value()
@@ -210,15 +219,16 @@ impl IdempotencyTable {
         self.executed.insert(number, Arc::new(executed));
     }
 
-    /// Evicts the oldest write of the largest owner, breaking ties by age. Always keeps the newest
-    /// write, which is the most likely to be retried.
+    /// Evicts the oldest write of the owner with the largest `size`, breaking ties by age. Never
+    /// evicts the newest write, which is the most likely to be retried.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let newest = self.executed.keys().next_back();
-        let shares = self
+        let candidates = self
             .owners
             .iter()
             .filter(|(_, share)| share.numbers.front() != newest);
-        let largest = shares.max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
+        let largest =
+            candidates.max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
         if let Some((&owner, _)) = largest {
             self.forget_oldest_of(owner);
         }
@@ -228,11 +238,10 @@ impl IdempotencyTable {
         let Some(share) = self.owners.get_mut(&owner) else {
             return;
         };
-        let Some(oldest) = share
-            .numbers
-            .pop_front()
-            .and_then(|number| self.executed.remove(&number))
-        else {
+        let Some(number) = share.numbers.pop_front() else {
+            return;
+        };
+        let Some(oldest) = self.executed.remove(&number) else {
             return;
         };
 
@@ -247,20 +256,22 @@ impl IdempotencyTable {
 
 /// Returns the caller's client key without the bits that change on secret rotation, so that users
 /// of the cluster's key file keep their idempotency keys.
-fn owner(at: &QueryContext) -> u32 {
-    ClientKey::number(0, at.caller.key)
+fn owner(context: &QueryContext) -> u32 {
+    ClientKey::number(0, context.caller.key)
 }
 
 /// Returns the key without its session prefix, and the digest that a retry must match.
-fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
-    let bare = key.strip_prefix(KEY_OF_SESSION);
-    let session = bare.and(at.client()).map(|client| (client.0, 0));
+fn identify<'a>(context: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
+    let unprefixed = key.strip_prefix(KEY_OF_SESSION);
+
+    // A prefixed key is bound to its session by including the client id in the digest.
+    let session = unprefixed.and(context.client()).map(|client| (client.0, 0));
     let Digest(digest) = digest(&DigestKey::default(), session, request);
-    (bare.unwrap_or(key), digest)
+    (unprefixed.unwrap_or(key), digest)
 }
 
-impl From<Vec<Executed>> for IdempotencyTable {
-    fn from(executed: Vec<Executed>) -> Self {
+impl From<Vec<CachedWrite>> for IdempotencyTable {
+    fn from(executed: Vec<CachedWrite>) -> Self {
         let mut table = Self::default();
         for write in executed {
             table.push(write);
@@ -275,8 +286,7 @@ impl Serialize for IdempotencyTable {
     }
 }
 
-/// A point-in-time view of an [`IdempotencyTable`].
-pub(super) struct FrozenKeys(Vec<Arc<Executed>>);
+pub(super) struct FrozenKeys(Vec<Arc<CachedWrite>>);
 
 impl FrozenKeys {
     pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {

@@ -134,7 +134,8 @@ impl<M: StateMachine> From<M> for Box<dyn Machine> {
     }
 }
 
-/// A blanket impl of [`Machine`] would make every method shared by the two traits ambiguous.
+/// Implements [`Machine`] for a [`StateMachine`]. A blanket impl would make their shared method
+/// names ambiguous.
 struct Adapter<M>(M);
 
 impl<M: StateMachine> Machine for Adapter<M> {

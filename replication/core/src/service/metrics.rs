@@ -5,10 +5,8 @@ use std::fmt::{self, Write as _};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-/// Labels that the node adds to every series.
 const NODE_LABELS: [&str; 2] = ["group", "node"];
 
-/// Prefix of the node's own metrics.
 const NODE_PREFIX: &str = "hovercraft_";
 
 /// Collects the gauges and counters of a service for one Prometheus scrape.
@@ -40,7 +38,6 @@ pub struct Metrics {
     error: Option<InvalidMetric>,
 }
 
-/// All series of one metric.
 #[derive(Clone, PartialEq, Debug)]
 struct Family {
     kind: Kind,
@@ -180,6 +177,7 @@ impl Metrics {
         }
     }
 
+    /// Adds a series with the current labels, after checking its name and the size limits.
     fn try_add(
         &mut self,
         kind: Kind,
@@ -196,6 +194,8 @@ impl Metrics {
                 .iter()
                 .map(|label| (label.name.as_str(), label.value.as_str())),
         );
+
+        // Only the first series of a metric stores the help text.
         let help_len = if self.families.contains_key(name) {
             0
         } else {
@@ -219,6 +219,7 @@ impl Metrics {
         if family.kind != kind {
             return Err(InvalidMetric::MixedTypes(shorten(name)));
         }
+
         match family.values.insert(labels, value) {
             Some(_) => Err(InvalidMetric::Duplicate(shorten(name))),
             None => Ok(()),
@@ -263,7 +264,7 @@ pub trait MetricValue {
     fn to_f64(self) -> f64;
 }
 
-macro_rules! numbers {
+macro_rules! impl_metric_value {
     ($($number:ty),*) => {$(
         impl MetricValue for $number {
             fn to_f64(self) -> f64 {
@@ -273,7 +274,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(
+impl_metric_value!(
     u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64
 );
 
@@ -314,7 +315,6 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String
             .replace('\\', "\\\\")
             .replace('"', "\\\"")
             .replace('\n', "\\n");
-        // Writing to a string cannot fail.
         _ = write!(text, "{separator}{name}=\"{value}\"");
     }
     text

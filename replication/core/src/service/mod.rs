@@ -361,7 +361,6 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
-/// Prefix of the panic message raised by [`stop_node`].
 pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node";
 
 /// Stops this node from within a write, timer or session callback, and reports `reason`.

@@ -1,8 +1,9 @@
 //! Limits the nesting depth of requests, replies and events.
 //!
 //! Serde recurses once per level, so a small request of a recursive type could overflow the stack
-//! on every node. A *level* is an enum, option, sequence or map: only these can terminate a
-//! recursive type, and each takes at least one byte. See docs/internals/protocol/sessions.md.
+//! on every node. We count enums, options, sequences and maps as *levels*, because every finite
+//! recursive type passes through one of them. Each level takes at least one byte. See
+//! docs/internals/protocol/sessions.md.
 
 use postcard::Error;
 use postcard::de_flavors::Slice;
@@ -17,7 +18,7 @@ use serde::ser::{self, Serialize, Serializer};
 /// This is part of the wire format, so it is the same on all nodes and clients.
 pub const NESTING_MAX: usize = 128;
 
-/// Postcard never returns this error itself, so we can repurpose it.
+/// The error for exceeding [`NESTING_MAX`]. It borrows a variant that postcard never returns.
 pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 
 /// Decodes a value of at most [`NESTING_MAX`] levels, and returns it with the remaining bytes.
@@ -32,7 +33,8 @@ pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'d
     Ok((value, from.finalize()?))
 }
 
-/// Stops descending at the limit, so this is safe on arbitrarily deep values.
+/// Whether `value` exceeds [`NESTING_MAX`]. The check stops at the limit, so it can't overflow the
+/// stack.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
     value.serialize(Levels(NESTING_MAX)) == Err(TOO_DEEP)
 }
@@ -48,11 +50,9 @@ impl Levels {
     }
 }
 
-/// A depth-limited deserializer, which delegates primitives to postcard.
 struct Reader<'a, 'de> {
     from: &'a mut postcard::Deserializer<'de, Slice<'de>>,
     levels: Levels,
-    /// Total input length, in bytes.
     len: usize,
 }
 
@@ -217,7 +217,6 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 }
 
-/// Access to the items of a sequence, map, tuple or struct.
 struct Elements<'a, 'de> {
     reader: Reader<'a, 'de>,
     remaining: usize,
@@ -273,7 +272,7 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     }
 }
 
-macro_rules! flat {
+macro_rules! ignore_primitives {
     ($($method:ident($($value:ty)?))*) => {
         $(#[inline]
         fn $method(self $(, _: $value)?) -> Result<(), Error> {
@@ -293,7 +292,7 @@ impl Serializer for Levels {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
-    flat! {
+    ignore_primitives! {
         serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
         serialize_i128(i128) serialize_u8(u8) serialize_u16(u16) serialize_u32(u32)
@@ -368,7 +367,7 @@ impl Serializer for Levels {
     }
 }
 
-macro_rules! parts {
+macro_rules! impl_compound_serializers {
     ($($name:ident: $($method:ident($($key:ty)?))*;)*) => {
         $(impl ser::$name for Levels {
             type Ok = ();
@@ -378,9 +377,9 @@ macro_rules! parts {
             fn $method<T: Serialize + ?Sized>(
                 &mut self,
                 $(_: $key,)?
-                part: &T,
+                element: &T,
             ) -> Result<(), Error> {
-                part.serialize(*self)
+                element.serialize(*self)
             })*
 
             fn end(self) -> Result<(), Error> {
@@ -390,7 +389,7 @@ macro_rules! parts {
     };
 }
 
-parts! {
+impl_compound_serializers! {
     SerializeSeq: serialize_element();
     SerializeTuple: serialize_element();
     SerializeTupleStruct: serialize_field();

@@ -6,8 +6,8 @@ use crate::mixing::mix;
 /// Per-partition offsets to an operation's [token](super::QueryContext::token).
 ///
 /// A write may start on a worker before the timers of *other* partitions have fired, so it can't
-/// know how many tokens they will consume. Instead, each partition counts its own callbacks like a
-/// Lamport clock, and a multi-partition call continues from the highest count.
+/// know how many tokens those timers will use. Each partition therefore counts its own callbacks,
+/// like a Lamport clock, and a call on several partitions continues from their highest count.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionTokens {
     /// Empty until the first callback, and then [`PARTITIONS_MAX`] long.
@@ -15,6 +15,7 @@ pub struct PartitionTokens {
 }
 
 impl PartitionTokens {
+    /// Returns the offset for a write on `set`, and brings all its partitions up to that offset.
     #[inline]
     pub(crate) fn for_write(&mut self, set: PartitionSet) -> u64 {
         if self.offsets.is_empty() {
@@ -25,8 +26,8 @@ impl PartitionTokens {
         offset
     }
 
-    /// Unlike a write, a callback has no operation index of its own, so it shifts all later tokens
-    /// of its partitions by one.
+    /// Returns the offset for a callback on `set`. A callback has no operation index of its own, so
+    /// the partitions' later tokens shift by one.
     pub(crate) fn for_callback(&mut self, set: PartitionSet) -> u64 {
         self.offsets.resize(PARTITIONS_MAX, 0);
         let offset = self.highest_in(set);
@@ -38,7 +39,6 @@ impl PartitionTokens {
         self.offsets.iter().copied().max().unwrap_or(0)
     }
 
-    /// Returns 0 before the first callback.
     pub(crate) fn hash(&self) -> u64 {
         if self.offsets.is_empty() {
             0
@@ -51,7 +51,6 @@ impl PartitionTokens {
         &self.offsets
     }
 
-    /// Inverse of [`Self::to_numbers`]. Returns `None` if the length is invalid.
     pub(crate) fn from_numbers(offsets: &[u64]) -> Option<Self> {
         match offsets.len() {
             0 | PARTITIONS_MAX => Some(Self {

@@ -54,7 +54,7 @@ impl Reply {
     /// The client gets a `CallError` of kind `Service` with this message. A write counts as
     /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
-        // The message may quote user input, and clients read this prefix as "not executed".
+        // Clients take this prefix to mean "not executed", and the message may quote user input.
         if message.starts_with(QUERY_PANICKED) {
             self.replace(Kind::Error, &format!("error: {message}"));
         } else {

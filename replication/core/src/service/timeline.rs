@@ -52,7 +52,6 @@ impl Timeline {
         }
     }
 
-    /// Sets [`lease_wait_s`](Self::lease_wait_s).
     #[must_use]
     #[doc(hidden)]
     pub const fn with_lease_wait_s(self, lease_wait_s: u64) -> Self {
@@ -86,13 +85,11 @@ impl Timeline {
         self.began + lease.max(Duration::from_secs(self.lease_wait_s))
     }
 
-    /// Returns whether `index` is this timeline's first entry.
     #[doc(hidden)]
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
     }
 
-    /// Returns the first index and token.
     pub(crate) const fn beginning(&self) -> (u64, u64) {
         (self.first_index, self.first_token)
     }
@@ -105,14 +102,16 @@ impl Timeline {
         }
     }
 
-    /// `index` is a log index or, in the applier, an operation number.
+    /// Returns the token at `index`, which is a log index or, in the applier, an operation number.
     pub(crate) const fn token(&self, index: u64) -> u64 {
         self.first_token
             .saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Returns a copy with a larger `lead` if the token at `index` is further ahead of `date` than
-    /// that. The next timeline starts at the wall clock plus `lead`, so it exceeds all our tokens.
+    /// Returns a copy with a larger `lead` if the token at `index` is more than `lead` ahead of
+    /// `date`.
+    ///
+    /// The next timeline starts at the wall clock plus `lead`, so this keeps its tokens above ours.
     pub(crate) fn with_raised_lead(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         if lead <= self.lead {

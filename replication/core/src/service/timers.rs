@@ -44,11 +44,9 @@ struct Pending {
     by_id: BTreeMap<u64, Instant>,
     /// Partition masks of the multi-partition timers.
     across: BTreeMap<(Instant, u64), u64>,
-    /// Sum of the hashes of all timers.
     sum: u64,
 }
 
-/// A timer's previous state, for undoing a change.
 #[derive(Debug)]
 pub(super) struct SavedTimer {
     id: u64,
@@ -74,7 +72,6 @@ impl Timers {
         }
     }
 
-    /// Sets or cancels the wake-up timer for `partition`.
     pub(crate) fn set_wakeup(&mut self, partition: u64, next: Option<Instant>) {
         match next {
             Some(at) => self
@@ -94,22 +91,23 @@ impl Timers {
         }
 
         let pending = self.pending.get_or_insert_default();
-        if let Some(before) = pending.by_id.insert(id, at) {
-            pending.forget(id, before);
+        if let Some(old_deadline) = pending.by_id.insert(id, at) {
+            pending.forget(id, old_deadline);
         }
         pending.by_time.insert((at, id));
         pending.sum = pending.sum.wrapping_add(hash(id, at, 0));
         Ok(())
     }
 
-    /// Declares the mask of partitions that the pending timer `id` needs, until it is set again.
+    /// Turns the pending timer `id` into a multi-partition timer for the `partitions` mask, until
+    /// it is set again.
     pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
-        let before = pending.across.insert((at, id), partitions).unwrap_or(0);
+        let old_partitions = pending.across.insert((at, id), partitions).unwrap_or(0);
         pending.sum = pending
             .sum
-            .wrapping_sub(hash(id, at, before))
+            .wrapping_sub(hash(id, at, old_partitions))
             .wrapping_add(hash(id, at, partitions));
     }
 
@@ -119,7 +117,8 @@ impl Timers {
         SavedTimer { id, at, partitions }
     }
 
-    /// Later changes must be undone first, so that the timer is within the limit.
+    /// Returns a timer to its saved state. Undo later changes first, so that the timer fits within
+    /// the limit.
     pub(super) fn restore(&mut self, SavedTimer { id, at, partitions }: SavedTimer) {
         self.cancel(id);
         let Some(at) = at else {
@@ -143,7 +142,9 @@ impl Timers {
         };
 
         pending.forget(id, at);
-        self.pending.take_if(|pending| pending.by_id.is_empty());
+        if pending.by_id.is_empty() {
+            self.pending = None;
+        }
         true
     }
 
@@ -163,7 +164,6 @@ impl Timers {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Returns when the next multi-partition timer is due.
     pub(crate) fn next_across(&self) -> Option<Instant> {
         self.pending()
             .across
@@ -201,16 +201,18 @@ impl Timers {
         self.pending.is_none()
     }
 
-    /// Returns 0 if there are no timers.
     pub(crate) fn hash(&self) -> u64 {
         self.pending().sum
     }
 
     /// Checks that the indexes and the running hash agree.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let is_listed = self.pending().by_time.len() == self.pending().by_id.len()
+        let do_indexes_agree = self.pending().by_time.len() == self.pending().by_id.len()
             && self.iter().all(|(at, id)| self.get(id) == Some(at));
-        invariant!(is_listed, "each timer is listed by its time and by its id");
+        invariant!(
+            do_indexes_agree,
+            "each timer is listed by its time and by its id"
+        );
         invariant!(
             self.pending()
                 .across
@@ -244,7 +246,8 @@ impl Pending {
 }
 
 fn hash(id: u64, at: Instant, partitions: u64) -> u64 {
-    mix(&[4, id, at.as_nanos(), partitions])
+    const TIMER_TAG: u64 = 4;
+    mix(&[TIMER_TAG, id, at.as_nanos(), partitions])
 }
 
 #[cfg(test)]

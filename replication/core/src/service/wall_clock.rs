@@ -136,11 +136,11 @@ fn split_offset(text: &str) -> Option<(&str, i64)> {
         }
     };
 
-    // The parser is lenient, so reject a second offset or any stray character here.
-    let is_local = local
+    // `humantime` is lenient, so reject a second offset or any stray character here.
+    let is_well_formed = local
         .bytes()
         .all(|byte| byte.is_ascii_digit() || b"-:.Tt".contains(&byte));
-    if !is_local {
+    if !is_well_formed {
         return None;
     }
     Some((local, offset_s))
@@ -160,8 +160,8 @@ fn parse_offset(offset: &str) -> Option<i64> {
         return None;
     };
 
-    let number = |tens: u8, ones: u8| i64::from((tens - b'0') * 10 + (ones - b'0'));
-    let seconds = number(h1, h2) * 3600 + number(m1, m2) * 60;
+    let two_digits = |tens: u8, ones: u8| i64::from((tens - b'0') * 10 + (ones - b'0'));
+    let seconds = two_digits(h1, h2) * 3600 + two_digits(m1, m2) * 60;
     Some(if sign == b'-' { -seconds } else { seconds })
 }
 
@@ -228,9 +228,9 @@ impl AgreedClock {
     }
 
     /// Moves `zero` at the log time `now`. A clock that is set back pauses until it catches up,
-    /// unless `goes_back` is set.
-    pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
-        self.floor = if goes_back || mutated!(TimeOfDayGoesBack) || !self.is_set() {
+    /// unless `may_go_back` is set.
+    pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, may_go_back: bool) {
+        self.floor = if may_go_back || mutated!(TimeOfDayGoesBack) || !self.is_set() {
             UnixTime::EPOCH
         } else {
             self.at(now)

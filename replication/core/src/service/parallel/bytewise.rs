@@ -135,11 +135,11 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let mut to = Vec::new();
+        let mut snapshot = Vec::new();
         self.view()
-            .write(&mut to)
+            .write(&mut snapshot)
             .expect("writing to a vector cannot fail");
-        to
+        snapshot
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
@@ -160,9 +160,11 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         for number in 0..M::PARTITIONS as u64 {
             let (state, timers) = self.parts.partition_mut(number).exclusive();
             *timers = read_timers(from, number, M::PARTITIONS)?;
+
             let mut blocks = BlockReader::new(from);
             state.restore_from(&mut blocks)?;
             read_end(&mut blocks)?;
+
             self.update_across(number);
         }
         Ok(read_end(from)?)

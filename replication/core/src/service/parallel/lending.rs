@@ -14,11 +14,9 @@ use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
 
 /// Lets a node lend a service's partitions to worker threads. Only [`Parallel`] implements this.
 pub trait Partitions {
-    /// Estimates how long `request` takes to execute.
     #[doc(hidden)]
     fn cost(&self, request: &[u8]) -> Duration;
 
-    /// Whether every operation in a bundle costs less than `limit`.
     #[doc(hidden)]
     fn all_cheaper_than(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
 
@@ -27,7 +25,6 @@ pub trait Partitions {
     #[doc(hidden)]
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
 
-    /// Restricts workers to the requests that `filter` accepts, or lifts the restriction.
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
@@ -35,7 +32,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
-    /// Lends `set` to a worker. Fails only for a `View` of a service without read views.
+    /// Lends `set` to a worker. Returns `None` if `access` is `View` and the service has no read
+    /// views.
     #[doc(hidden)]
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
 
@@ -47,7 +45,7 @@ pub trait Partitions {
     #[doc(hidden)]
     fn update_wakeup(&mut self, partition: u64, wakeups: &mut Timers);
 
-    /// Returns when the partition's next timer is due. It must not be lent to a write.
+    /// Returns when the next timer of a partition that isn't lent to a write is due.
     #[doc(hidden)]
     fn next_timer(&self, partition: u64) -> Option<Instant>;
 

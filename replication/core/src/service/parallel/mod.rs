@@ -1,13 +1,14 @@
 //! Runs a service's requests on several threads.
 //!
-//! A write on a worker owns its partitions and a read shares them, so the compiler rules out data
-//! races. A single thread runs the same code on the same partitions, with the same results.
+//! A write on a worker thread owns its partitions and a read shares them, so the compiler rules out
+//! data races. A single thread runs the same code with the same results.
 //!
-//! Each partition carries its own timers. The applier keeps one wake-up timer per partition, with
-//! the partition's number as its id, set to that partition's earliest timer.
+//! Each partition has its own timers. The applier sees only one *wake-up* timer per partition,
+//! whose id is the partition's number and whose deadline is that of its earliest timer.
 //!
-//! A timer can only declare the partitions of the call that sets it, so a request that overtakes a
-//! running write can't conflict with the timers that write is about to set.
+//! A timer can only access the partitions of the call that set it. A request on other partitions
+//! can therefore overtake a running write without conflicting with timers that the write has yet to
+//! set.
 //!
 //! See docs/internals/protocol/services.md#parallel-execution.
 
@@ -48,7 +49,6 @@ pub struct Parallel<S, Kind = Valuewise> {
     /// Each partition's next multi-partition timer. The scheduler needs this even while the
     /// partition and its timers are lent to a write.
     across: Timers,
-    /// Set while an older version is active.
     filter: Option<Filter>,
     kind: PhantomData<fn(Kind)>,
 }
@@ -80,19 +80,15 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         self.parts.present().map(|partition| &*partition.state)
     }
 
-    /// Converts the state of each partition, keeping its timers.
     pub(super) fn map<T>(self, convert: impl Fn(S, u64) -> T) -> Parallel<T, Kind>
     where
         Kind: Layer<T>,
     {
-        Parallel::whole(
-            self.parts
-                .into_states()
-                .zip(0..)
-                .map(|((state, timers), number)| (convert(state, number), timers)),
-        )
+        let states = self.parts.into_states().zip(0..);
+        Parallel::whole(states.map(|((state, timers), number)| (convert(state, number), timers)))
     }
 
+    /// Assembles a service from the state and timers of all its partitions, in order.
     fn whole(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
         const {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
@@ -106,11 +102,11 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             })
         });
         let all = Needs::ALL.for_callback(Kind::COUNT);
-        let mut whole = Self::holding(Parts::new(Kind::COUNT, all, partitions.collect()));
+        let mut service = Self::holding(Parts::new(Kind::COUNT, all, partitions.collect()));
         for number in all.iter() {
-            whole.update_across(number);
+            service.update_across(number);
         }
-        whole
+        service
     }
 
     fn holding(parts: Parts<S>) -> Self {
@@ -122,7 +118,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Dispatches a write to `in_one` if `needs` is a `Needs::one`, and to `across` otherwise.
+    /// Executes a write with its partitions' token and seed. Calls `in_one` for a `Needs::one`, and
+    /// `across` otherwise.
     #[inline]
     fn write<Input, E, R>(
         &mut self,
@@ -134,7 +131,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) -> R {
         let set = needs.of_request(Kind::COUNT);
         let scope = PartitionScope::new(set, context.tokens_mut().for_write(set));
-        let outer = context.replace_scope(scope);
+        let outer_scope = context.replace_scope(scope);
 
         let result = if needs.is_one {
             self.change_one(set.first(), context, |state, context| {
@@ -144,11 +141,10 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             self.change_several(set, context, |parts, context| across(parts, input, context))
         };
 
-        context.replace_scope(outer);
+        context.replace_scope(outer_scope);
         result
     }
 
-    /// Like [`Self::write`], for a read.
     #[inline]
     fn read<Input, R>(
         &self,
@@ -165,11 +161,11 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Calls `each` on the partitions in `needs`, skipping those lent to a write.
-    fn for_each_available(&self, needs: Needs, each: impl Fn(&S)) {
+    /// Calls `visit` on the partitions in `needs`, skipping those lent to a write.
+    fn for_each_available(&self, needs: Needs, visit: impl Fn(&S)) {
         for number in needs.of_request(Kind::COUNT).iter() {
             if let Some(state) = self.parts.state(number) {
-                each(state);
+                visit(state);
             }
         }
     }
@@ -184,12 +180,13 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) {
         let set = Kind::session_needs(client, end).for_callback(Kind::COUNT);
         for number in set.iter() {
-            as_callback(PartitionSet(1 << number), context, |context| {
+            as_callback(PartitionSet::single(number), context, |context| {
                 self.change_one(number, context, &callback)
             });
         }
     }
 
+    /// Runs `call` with mutable access to one partition and its timers.
     #[inline]
     fn change_one<E, R>(
         &mut self,
@@ -199,6 +196,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     ) -> R {
         let (state, timers) = self.parts.partition_mut(number).exclusive();
         let result = with_timers(number, timers, context, |context| call(state, context));
+
         // The call cannot set a timer for several partitions, but it may have cancelled one.
         if !self.across.is_empty() {
             self.update_across(number);
@@ -206,23 +204,27 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Timers that `call` sets or cancels belong to the first partition in `set`.
+    /// Runs `call` with mutable access to the partitions in `set`, and to the timers of the first
+    /// one.
     fn change_several<E, R>(
         &mut self,
         set: PartitionSet,
         context: &mut Context<'_, E>,
         call: impl FnOnce(&mut Parts<S>, &mut Context<'_, E>) -> R,
     ) -> R {
-        let mut timers = std::mem::take(&mut self.parts.partition_mut(set.first()).timers);
-        let result = with_timers(set.first(), &mut timers, context, |context| {
+        let first = set.first();
+        let mut timers = std::mem::take(&mut self.parts.partition_mut(first).timers);
+        let result = with_timers(first, &mut timers, context, |context| {
             call(self.parts.declare(set), context)
         });
-        self.parts.partition_mut(set.first()).timers = timers;
-        self.update_across(set.first());
+
+        self.parts.partition_mut(first).timers = timers;
+        self.update_across(first);
         result
     }
 
-    /// Fires the partition's next timer, with `across` if it was set by `Parts::set_timer`.
+    /// Fires the partition's next timer. Calls `across` if it was set with `Parts::set_timer`, and
+    /// `in_one` otherwise.
     fn fire<E>(
         &mut self,
         number: u64,
@@ -234,8 +236,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             return;
         };
 
-        if set == PartitionSet(0) {
-            as_callback(PartitionSet(1 << number), context, |context| {
+        if set == PartitionSet::EMPTY {
+            as_callback(PartitionSet::single(number), context, |context| {
                 self.change_one(number, context, |state, context| in_one(state, id, context));
             });
         } else {
@@ -256,7 +258,6 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Some((id, PartitionSet(partitions)))
     }
 
-    /// Refreshes the partition's entry in `across`.
     fn update_across(&mut self, number: u64) {
         let next = self.parts.partition(number).timers.next_across();
         self.across.set_wakeup(number, next);
@@ -268,6 +269,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Combines the state hashes and timers of all partitions, or returns `None` if one has no
+    /// hash.
     fn hash(&self, state_hash: fn(&S) -> Option<u64>) -> Option<u64> {
         let mut hash = 0;
         for partition in self.parts.present() {
@@ -278,16 +281,16 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 }
 
-/// Runs `call` with the token and seed of the next callback on `set`.
+/// Runs `call` as a timer or session callback on `set`, with a token and seed of its own.
 fn as_callback<E>(
     set: PartitionSet,
     context: &mut Context<'_, E>,
     call: impl FnOnce(&mut Context<'_, E>),
 ) {
     let scope = PartitionScope::new(set, context.tokens_mut().for_callback(set));
-    let outer = context.replace_scope(scope);
+    let outer_scope = context.replace_scope(scope);
     call(context);
-    context.replace_scope(outer);
+    context.replace_scope(outer_scope);
 }
 
 /// Runs `call` with a partition's `timers` swapped into the context, then updates its wake-up.
@@ -308,7 +311,8 @@ fn with_timers<E, R>(
     result
 }
 
-/// Restores a timer of partition `number` out of `count`, validating its partition mask.
+/// Adds a timer from a snapshot to partition `number` of `count`, after validating its partition
+/// mask.
 fn restore_timer(
     timers: &mut Timers,
     number: u64,
@@ -321,7 +325,8 @@ fn restore_timer(
     }
 
     let all = Needs::ALL.for_callback(count);
-    if PartitionSet(partitions).first() != number || partitions & !all.0 != 0 {
+    let has_unknown_partitions = partitions & !all.0 != 0;
+    if PartitionSet(partitions).first() != number || has_unknown_partitions {
         return Err(format!(
             "a timer of partition {number} declares invalid partitions ({partitions:#x})"
         ));

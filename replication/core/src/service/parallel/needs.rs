@@ -46,11 +46,13 @@ impl Needs {
         }
     }
 
-    /// Folds the set onto `count` partitions, a power of two. The result may be empty.
+    /// Reduces the partition numbers modulo `count`, a power of two. The result may be empty.
     #[inline]
     pub(super) const fn for_callback(self, count: usize) -> PartitionSet {
         let mut bits = self.bits;
         let mut width = PARTITIONS_MAX;
+
+        // Repeatedly merge the upper half of the bit set into the lower half.
         while width > count {
             width /= 2;
             bits = (bits | bits >> width) & ((1 << width) - 1);
@@ -67,20 +69,22 @@ impl Needs {
 
 /// Hashes a key to a partition number. The result is the same on all machines.
 pub fn partition_of(key: impl AsRef<[u8]>) -> u64 {
-    let add = |hash: u64, word: u64| {
+    // Mixes a word into the hash with a folded multiply by 2^64 divided by the golden ratio.
+    let absorb = |hash: u64, word: u64| {
         let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
         product as u64 ^ (product >> 64) as u64
     };
 
-    let (words, rest) = key.as_ref().as_chunks();
-    let hash = words
-        .iter()
-        .map(|word| u64::from_be_bytes(*word))
-        .fold(key.as_ref().len() as u64, add);
-    let tail = rest
+    let (words, remainder) = key.as_ref().as_chunks();
+    let mut hash = key.as_ref().len() as u64;
+    for word in words {
+        hash = absorb(hash, u64::from_be_bytes(*word));
+    }
+
+    let last_word = remainder
         .iter()
         .fold(0, |word, byte| word << 8 | u64::from(*byte));
-    add(hash, tail) >> 32
+    absorb(hash, last_word) >> 32
 }
 
 /// A bit set of partition numbers.
@@ -88,16 +92,29 @@ pub fn partition_of(key: impl AsRef<[u8]>) -> u64 {
 pub struct PartitionSet(pub(crate) u64);
 
 impl PartitionSet {
+    pub(super) const EMPTY: Self = Self(0);
+
+    #[inline]
+    pub(in crate::service) const fn single(number: u64) -> Self {
+        Self(1 << number)
+    }
+
+    #[inline]
+    pub(super) const fn contains(self, number: u64) -> bool {
+        self.0 >> number & 1 == 1
+    }
+
     #[inline]
     pub(crate) const fn first(self) -> u64 {
         self.0.trailing_zeros() as u64
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = u64> {
-        let mut rest = self;
+        let mut remaining = self;
         std::iter::from_fn(move || {
-            let first = rest.first();
-            rest.0 &= rest.0.checked_sub(1)?;
+            let first = remaining.first();
+            // Clear the lowest bit, or stop if there is none.
+            remaining.0 &= remaining.0.checked_sub(1)?;
             Some(first)
         })
     }

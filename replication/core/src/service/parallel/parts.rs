@@ -16,9 +16,8 @@ use crate::service::{Context, Timers, TooManyTimers};
 /// of threads.
 #[derive(Debug)]
 pub struct Parts<S> {
-    /// Number of partitions in the whole service.
     count: usize,
-    /// Which partitions have a slot in `partitions`.
+    /// The partitions that have a slot in `partitions`. A loan holds only some of the service's.
     held: PartitionSet,
     declared: PartitionSet,
     /// In partition order. A slot is `None` while it is lent to a write.
@@ -52,11 +51,11 @@ impl<S> Parts<S> {
             .held
             .iter()
             .zip(&mut self.partitions)
-            .filter(move |(number, _)| declared.0 >> number & 1 == 1);
+            .filter(move |(number, _)| declared.contains(*number));
         slots.map(|(_, slot)| slot.as_mut().expect(PRESENT).exclusive().0)
     }
 
-    /// No partition may be on loan.
+    /// Takes the state and timers out of each partition. Panics if one is on loan.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
         self.partitions.into_iter().map(|slot| {
             let Partition { state, timers } = slot.expect(PRESENT);
@@ -101,15 +100,16 @@ impl<S> Parts<S> {
         self
     }
 
-    /// Duplicates the partitions in `set` for a read, without their timers.
+    /// Copies the partitions in `set` for a read, without their timers. Returns `None` if
+    /// `copy_state` does.
     pub(super) fn copy(
         &self,
         set: PartitionSet,
-        copy: impl Fn(&Arc<S>) -> Option<Arc<S>>,
+        copy_state: impl Fn(&Arc<S>) -> Option<Arc<S>>,
     ) -> Option<Self> {
         let copy_slot = |number| {
             let partition = Partition {
-                state: copy(&self.partition(number).state)?,
+                state: copy_state(&self.partition(number).state)?,
                 timers: Timers::default(),
             };
             Some(Some(partition))
@@ -140,7 +140,6 @@ impl<S> Parts<S> {
             .map(|slot| slot.as_ref().expect(PRESENT))
     }
 
-    /// Returns `None` while the partition is lent to a write.
     pub(super) fn state(&self, number: u64) -> Option<&S> {
         self.partitions[self.position(number)]
             .as_ref()
@@ -163,19 +162,21 @@ impl<S> Parts<S> {
     }
 
     fn position(&self, number: u64) -> usize {
-        let is_whole = self.partitions.len() == self.count;
-        if is_whole {
-            number as usize
-        } else {
-            (self.held.0 & ((1 << number) - 1)).count_ones() as usize
+        let holds_all = self.partitions.len() == self.count;
+        if holds_all {
+            return number as usize;
         }
+
+        let held_below = self.held.0 & ((1 << number) - 1);
+        held_below.count_ones() as usize
     }
 
+    /// Reduces `number` modulo the partition count, and panics unless that partition was declared.
     #[track_caller]
     fn checked(&self, number: u64) -> u64 {
         let number = number % self.count as u64;
         assert!(
-            self.declared.0 >> number & 1 == 1,
+            self.declared.contains(number),
             "the call uses partition {number}; declare it in `needs`"
         );
         number

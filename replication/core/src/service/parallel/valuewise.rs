@@ -228,7 +228,7 @@ impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         serializer.collect_seq(self.parts.present().map(|partition| {
             let timers: Vec<_> = partition.timers.with_partitions().collect();
-            // The state goes last, because tracing can't see past a type that validates its input.
+            // The state goes last, because schema tracing stops at a type that validates its input.
             (timers, &*partition.state)
         }))
     }
@@ -240,9 +240,9 @@ impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
         check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
 
         let mut partitions = Vec::new();
-        for (number, (pending, state)) in (0..).zip(stored) {
+        for (number, (stored_timers, state)) in (0..).zip(stored) {
             let mut timers = Timers::share(S::PARTITIONS);
-            for timer in pending {
+            for timer in stored_timers {
                 restore_timer(&mut timers, number, S::PARTITIONS, timer).map_err(Error::custom)?;
             }
             partitions.push((state, timers));

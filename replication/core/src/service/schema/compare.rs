@@ -5,7 +5,7 @@
 //! are never re-encoded. Fields and variants are matched by name. Type names don't matter, and a
 //! newtype equals its contents.
 //!
-//! Clients choose the schema in their `ClientHello`, so the work must be bounded for any input.
+//! A client can send any schema in its `ClientHello`, so the work must be bounded for all inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Field, Names, Primitive, Schema, Shape, ShapeId, UNIT, Variant};
 
-/// Limits the fields, variants and elements examined in one comparison.
 const PARTS_MAX: usize = 1 << 16;
 
 /// What the schemas describe, which determines the allowed changes.
@@ -27,9 +26,8 @@ pub(crate) enum Rules {
     State,
 }
 
-/// Describes how to convert values between an old schema and a compatible new one.
-///
-/// The default is the identity mapping.
+/// Describes how to convert values between an old schema and a compatible new one. The default is
+/// the identity mapping.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// One per pair of corresponding types, starting with the roots. Persisted in table catalogs.
@@ -40,7 +38,6 @@ pub(crate) struct Mapping {
     has_new_fields: bool,
     #[serde(skip)]
     removed: Option<String>,
-    /// The first new field that isn't known to have a default.
     #[serde(skip)]
     unproven: Option<String>,
     /// Maps new table ids to old ones.
@@ -65,7 +62,7 @@ impl Step {
     }
 }
 
-/// An item, key, value, element, field or variant in the new schema.
+/// A child of a shape in the new schema, such as an element, a field or a variant.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Part {
     /// Empty unless this is a field.
@@ -76,7 +73,7 @@ struct Part {
     default: Option<(Vec<u8>, usize)>,
 }
 
-/// Sentinel step for types that need no conversion.
+/// The step index for types that need no conversion.
 const SAME: usize = u32::MAX as usize;
 
 impl Part {
@@ -92,10 +89,8 @@ impl Part {
     }
 }
 
-/// How to handle variants that the older schema doesn't have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NewVariants {
-    /// Fail.
     Refused,
     /// Use the new encoding, which older binaries can't read.
     Kept,
@@ -121,7 +116,6 @@ impl Mapping {
         self.removed.as_deref()
     }
 
-    /// Names the first new field that isn't known to have a default. This is not an error.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
     }
@@ -148,8 +142,8 @@ impl Mapping {
         self.steps[step].parts[position].default = Some((bytes, SAME));
     }
 
-    /// Names the first new field with no recorded default. Only a binary with the new type can
-    /// supply it.
+    /// Names the first new field without a recorded default, which only a binary with the new type
+    /// can decode.
     pub(crate) fn field_without_default(&self) -> Option<&str> {
         let mut parts = self.steps.iter().flat_map(|step| &step.parts);
         parts
@@ -162,18 +156,20 @@ impl Mapping {
     /// Fields are matched by position, so they may be renamed in between. The defaults in `next`
     /// must use its new layout.
     pub(crate) fn then(&self, next: &Self) -> Self {
+        // Each composed step stands for a pair of steps, one from each mapping. Starting at the
+        // roots, we compose each pair in turn, which may queue further pairs.
         let mut pairs = vec![(0, 0)];
-        let mut known = BTreeMap::from([((0, 0), 0)]);
+        let mut step_by_pair = BTreeMap::from([((0, 0), 0)]);
         let mut steps = Vec::new();
 
         while let Some(&(first, second)) = pairs.get(steps.len()) {
-            let step_of = |pair| {
-                *known.entry(pair).or_insert_with(|| {
+            let intern_pair = |pair| {
+                *step_by_pair.entry(pair).or_insert_with(|| {
                     pairs.push(pair);
                     pairs.len() - 1
                 })
             };
-            let parts = compose_parts(self.parts_of(first), next.parts_of(second), step_of);
+            let parts = compose_parts(self.parts_of(first), next.parts_of(second), intern_pair);
             steps.push(Step::new(parts));
         }
 
@@ -199,49 +195,54 @@ impl Mapping {
     }
 }
 
-/// Composes the parts of one type across two mappings. `step_of` interns a pair of their steps.
+/// Composes the parts that one type has in two consecutive mappings.
+///
+/// `intern_pair` returns the composed step for a step from each mapping.
 fn compose_parts(
     earlier: &[Part],
     later: &[Part],
-    mut step_of: impl FnMut((usize, usize)) -> usize,
+    mut intern_pair: impl FnMut((usize, usize)) -> usize,
 ) -> Vec<Part> {
-    // If the second mapping leaves this type alone, it has the same parts as in the first.
+    // If the later mapping leaves this type alone, the type keeps its earlier parts.
     let unchanged = Vec::from_iter(earlier.iter().map(|part| Part {
         name: part.name.clone(),
         ..Part::at(SAME)
     }));
     let later = if later.is_empty() { &unchanged } else { later };
 
-    let mut earlier = earlier.iter();
-    let compose = |later: &Part| {
-        if later.is_new_field() {
-            return later.clone();
+    let mut earlier_parts = earlier.iter();
+    let compose = |later_part: &Part| {
+        if later_part.is_new_field() {
+            return later_part.clone();
         }
-        let Some(second) = later.step else {
+        let Some(later_step) = later_part.step else {
             // A new variant keeps the layout of the version that wrote it.
             return Part::at(SAME);
         };
 
-        let name = later.name.clone();
-        match earlier.next() {
+        let name = later_part.name.clone();
+        match earlier_parts.next() {
+            // The earlier mapping added this field, so its default needs the later conversion.
             Some(field) if field.is_new_field() => {
-                let default = field.default.as_ref();
-                Part {
-                    name: if name.is_empty() {
-                        field.name.clone()
-                    } else {
-                        name
-                    },
-                    step: None,
-                    default: default
-                        .map(|(bytes, first)| (bytes.clone(), step_of((*first, second)))),
-                }
-            }
-            kept => {
-                let first = kept.and_then(|part| part.step).unwrap_or(SAME);
+                let name = if name.is_empty() {
+                    field.name.clone()
+                } else {
+                    name
+                };
+                let default = field.default.as_ref().map(|(bytes, earlier_step)| {
+                    (bytes.clone(), intern_pair((*earlier_step, later_step)))
+                });
                 Part {
                     name,
-                    ..Part::at(step_of((first, second)))
+                    step: None,
+                    default,
+                }
+            }
+            earlier_part => {
+                let earlier_step = earlier_part.and_then(|part| part.step).unwrap_or(SAME);
+                Part {
+                    name,
+                    ..Part::at(intern_pair((earlier_step, later_step)))
                 }
             }
         }
@@ -257,7 +258,6 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the schemas are equal from here down.
     pub(super) fn is_same(self) -> bool {
         self.step.is_none()
     }
@@ -305,15 +305,16 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Compares two schemas. Either may have trailing enum variants that the other doesn't.
+/// Compares two schemas and returns the mapping between them, or describes the first difference
+/// that changes the meaning of a value.
 ///
-/// # Errors
-/// Describes the first difference that changes the meaning of a value.
+/// Either schema may have trailing enum variants that the other doesn't.
 pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
     let is_unit =
         |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
     if rules == Rules::Event && is_unit(old) != is_unit(new) {
-        // No encoding is valid as both an event and `()`, so neither side can misread the other.
+        // One side has no events. No encoding is valid as both an event and `()`, so neither side
+        // can misread the other.
         let describe = |schema: &Schema| format!("the type `{}`", schema.text(Schema::ROOT));
         let mut mapping = Mapping::default();
         if is_unit(old) {
@@ -340,6 +341,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     };
     walk.step_of(Schema::ROOT, Schema::ROOT, None);
 
+    // Comparing a pair queues its nested types, so this runs until each pair has a step.
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
         let parts = walk.parts(pair)?;
@@ -357,7 +359,6 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     Ok(mapping)
 }
 
-/// Propagates `differs` from nested types to all types that contain them.
 fn propagate_differences(steps: &mut [Step]) {
     let mut parents = vec![Vec::new(); steps.len()];
     for (parent, step) in steps.iter().enumerate() {
@@ -381,7 +382,6 @@ fn propagate_differences(steps: &mut [Step]) {
     }
 }
 
-/// Two corresponding types, and where they occur.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
     old: ShapeId,
@@ -398,17 +398,14 @@ struct InTable {
     is_key: bool,
 }
 
-/// A breadth-first comparison of two schemas.
 struct Walk<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
-    /// Names of the newtypes in the new schema.
     newtypes: BTreeSet<&'a str>,
-    /// All pairs found so far, indexed by step. Those without a step yet are still to be compared.
+    /// The pairs found so far, indexed by step. Those beyond `mapping.steps` await comparison.
     pairs: Vec<Pair<'a>>,
     known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
-    /// The table that encloses the current pair.
     table: Option<InTable>,
     mapping: Mapping,
 }
@@ -421,18 +418,16 @@ impl<'a> Walk<'a> {
         new: ShapeId,
         within: Option<(&'a str, &'a Names)>,
     ) -> usize {
-        *self
-            .known
-            .entry((old, new, self.is_in_key()))
-            .or_insert_with(|| {
-                self.pairs.push(Pair {
-                    old,
-                    new,
-                    within,
-                    table: self.table,
-                });
-                self.pairs.len() - 1
-            })
+        let key = (old, new, self.is_in_key());
+        *self.known.entry(key).or_insert_with(|| {
+            self.pairs.push(Pair {
+                old,
+                new,
+                within,
+                table: self.table,
+            });
+            self.pairs.len() - 1
+        })
     }
 
     fn is_in_key(&self) -> bool {
@@ -441,20 +436,21 @@ impl<'a> Walk<'a> {
 
     /// Records that table `new` corresponds to table `old`.
     ///
-    /// Fails if two tables now share a type but used to have different rows. Layouts are looked up
-    /// by type, so we couldn't tell the old ones apart.
+    /// Fails if two tables that had different row types now share a type. Layouts are looked up by
+    /// type, so we couldn't tell their old layouts apart.
     fn match_tables(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
-        let other = *self.mapping.tables.entry(new).or_insert(old);
-        let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
-        let are_equal = |(one, other)| {
-            compare(&one, &other, Rules::Message)
-                .is_ok_and(|mapping| mapping.added.is_none() && mapping.removed.is_none())
-        };
+        let first_match = *self.mapping.tables.entry(new).or_insert(old);
+        if self.rules != Rules::State || first_match == old {
+            return Ok(());
+        }
 
-        if self.rules == Rules::State
-            && other != old
-            && !rows(other).zip(rows(old)).is_none_or(are_equal)
-        {
+        let row_schema = |table| self.old.pair_of(table).map(|[_, row]| row);
+        let Some((first_row, second_row)) = row_schema(first_match).zip(row_schema(old)) else {
+            return Ok(());
+        };
+        let are_rows_equal = compare(&first_row, &second_row, Rules::Message)
+            .is_ok_and(|mapping| mapping.added.is_none() && mapping.removed.is_none());
+        if !are_rows_equal {
             return Err(format!(
                 "the tables `{}` now have the same type, but had different row types; keep a \
                  separate row type for each",
@@ -464,13 +460,15 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Compares one pair, and queues the types nested in it.
+    /// Compares one pair of types, queues the types nested in them, and returns the parts of the
+    /// pair's step.
     fn parts(&mut self, pair: Pair<'a>) -> Result<Vec<Part>, String> {
-        // Renaming a newtype is fine, but if the old name is still in use, two ids were swapped.
-        if let Shape::Newtype(was, _) = self.old.shape(pair.old)
-            && let Shape::Newtype(is, _) = self.new.shape(pair.new)
-            && was != is
-            && self.newtypes.contains(was.as_str())
+        // A newtype may be renamed. But if its old name is still in use, it was replaced with a
+        // different newtype, such as another kind of id.
+        if let Shape::Newtype(old_name, _) = self.old.shape(pair.old)
+            && let Shape::Newtype(new_name, _) = self.new.shape(pair.new)
+            && old_name != new_name
+            && self.newtypes.contains(old_name.as_str())
         {
             return Err(self.describe_change(pair));
         }
@@ -480,10 +478,10 @@ impl<'a> Walk<'a> {
         let new_table = table_in(self.new, pair.new);
         let old = unwrapped(self.old, pair.old);
         let new = unwrapped(self.new, pair.new);
-        let was = self.old.shape(old);
-        let is = self.new.shape(new);
+        let old_shape = self.old.shape(old);
+        let new_shape = self.new.shape(new);
 
-        match (was, is) {
+        match (old_shape, new_shape) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
             _ if old_table.is_some() != new_table.is_some() => {
                 return Err(self.describe_change(pair));
@@ -493,27 +491,34 @@ impl<'a> Walk<'a> {
                 self.match_tables(old_table.unwrap_or_default(), id)?;
 
                 self.table = Some(InTable { id, is_key: true });
-                let key = self.step_of(*old_key, *key, None);
+                let key_step = self.step_of(*old_key, *key, None);
                 self.table = Some(InTable { id, is_key: false });
-                let row = self.step_of(*old_row, *row, None);
-                return Ok(vec![Part::at(key), Part::at(row)]);
+                let row_step = self.step_of(*old_row, *row, None);
+                return Ok(vec![Part::at(key_step), Part::at(row_step)]);
             }
-            (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
-            (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => {
-                return self.fields(name, &[], is);
+            (Shape::Struct(_, old_fields), Shape::Struct(name, new_fields)) => {
+                return self.fields(name, old_fields, new_fields);
             }
-            (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
-            (Shape::Primitive(was), Shape::Primitive(is)) if was == is => {}
+            (Shape::Primitive(Primitive::Unit), Shape::Struct(name, new_fields)) => {
+                return self.fields(name, &[], new_fields);
+            }
+            (Shape::Enum(_, old_variants), Shape::Enum(name, new_variants)) => {
+                return self.variants(name, old_variants, new_variants);
+            }
+            (Shape::Primitive(old), Shape::Primitive(new)) if old == new => {}
             // Tuple elements may become named fields.
             (Shape::Tuple(_) | Shape::Struct(..), Shape::Tuple(_) | Shape::Struct(..))
-                if was.parts().count() == is.parts().count() => {}
+                if old_shape.parts().count() == new_shape.parts().count() => {}
             (Shape::Option(_), Shape::Option(_)) | (Shape::Seq(_), Shape::Seq(_)) => {}
             (Shape::Map(..), Shape::Map(..)) => {}
             _ => return Err(self.describe_change(Pair { old, new, ..pair })),
         }
 
-        let part = |(old, new)| Part::at(self.step_of(old, new, pair.within));
-        Ok(was.parts().zip(is.parts()).map(part).collect())
+        // The remaining shapes match their nested types by position.
+        let nested_pairs = old_shape.parts().zip(new_shape.parts());
+        Ok(nested_pairs
+            .map(|(old, new)| Part::at(self.step_of(old, new, pair.within)))
+            .collect())
     }
 
     fn describe_change(&self, pair: Pair<'a>) -> String {
@@ -541,30 +546,35 @@ impl<'a> Walk<'a> {
         )
     }
 
+    /// Matches the fields of struct `name`. Every old field must remain, in the same order, but new
+    /// fields may appear anywhere.
     fn fields(
         &mut self,
         name: &'a str,
-        was: &'a [Field],
-        is: &'a [Field],
+        old_fields: &'a [Field],
+        new_fields: &'a [Field],
     ) -> Result<Vec<Part>, String> {
-        let mut kept = Vec::new();
-        for Field { names, .. } in was {
-            match is.iter().position(|field| field.names.overlaps(names)) {
-                None => return Err(gone("field", name, names)),
-                Some(at) if kept.last().is_some_and(|last| *last >= at) => {
-                    return Err(format!(
-                        "the field `{name}::{names}` has moved forward; keep the order of the \
+        let mut new_positions = Vec::new();
+        for Field { names, .. } in old_fields {
+            let Some(position) = new_fields
+                .iter()
+                .position(|field| field.names.overlaps(names))
+            else {
+                return Err(gone("field", name, names));
+            };
+            if new_positions.last().is_some_and(|last| *last >= position) {
+                return Err(format!(
+                    "the field `{name}::{names}` has moved forward; keep the order of the \
                          fields"
-                    ));
-                }
-                Some(at) => kept.push(at),
+                ));
             }
+            new_positions.push(position);
         }
 
-        let mut was = was.iter().zip(kept).peekable();
+        let mut retained = old_fields.iter().zip(new_positions).peekable();
         let mut parts = Vec::new();
-        for (position, field) in is.iter().enumerate() {
-            let step = match was.next_if(|(_, kept_at)| *kept_at == position) {
+        for (position, field) in new_fields.iter().enumerate() {
+            let step = match retained.next_if(|(_, new_position)| *new_position == position) {
                 Some((old, _)) => {
                     Some(self.step_of(old.shape, field.shape, Some((name, &field.names))))
                 }
@@ -609,7 +619,8 @@ impl<'a> Walk<'a> {
         }
 
         let mapping = &mut self.mapping;
-        if field.has_default.is_none() && !matches!(self.new.shape(field.shape), Shape::Option(_)) {
+        let is_option = matches!(self.new.shape(field.shape), Shape::Option(_));
+        if field.has_default.is_none() && !is_option {
             mapping
                 .unproven
                 .get_or_insert_with(|| format!("{name}::{names}"));
@@ -621,17 +632,20 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
+    /// Matches the variants of enum `name` by position, and records any that only one side has.
     fn variants(
         &mut self,
         name: &'a str,
-        was: &'a [Variant],
-        is: &'a [Variant],
+        old_variants: &'a [Variant],
+        new_variants: &'a [Variant],
     ) -> Result<Vec<Part>, String> {
         let mut parts = Vec::new();
-        for (at, (old, new)) in was.iter().zip(is).enumerate() {
+        for (at, (old, new)) in old_variants.iter().zip(new_variants).enumerate() {
             let names = &old.names;
             if !names.overlaps(&new.names) {
-                let moved_to = is.iter().position(|variant| variant.names.overlaps(names));
+                let moved_to = new_variants
+                    .iter()
+                    .position(|variant| variant.names.overlaps(names));
                 return Err(match moved_to {
                     None => gone("variant", name, names),
                     Some(now) => format!(
@@ -649,19 +663,18 @@ impl<'a> Walk<'a> {
             parts.push(Part::at(step));
         }
 
-        let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
+        let describe = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
         if self.mapping.added.is_none() {
-            self.mapping.added = is.get(was.len()).map(named);
+            self.mapping.added = new_variants.get(old_variants.len()).map(describe);
         }
         if self.mapping.removed.is_none() {
-            self.mapping.removed = was.get(is.len()).map(named);
+            self.mapping.removed = old_variants.get(new_variants.len()).map(describe);
         }
-        parts.resize(is.len(), Part::default());
+        parts.resize(new_variants.len(), Part::default());
         Ok(parts)
     }
 }
 
-/// Describes a named type by its contents, for an error message.
 fn kind(schema: &Schema, id: ShapeId) -> String {
     match schema.shape(id) {
         Shape::Enum(..) => "an enum".to_owned(),
@@ -685,21 +698,18 @@ fn gone(kind: &str, name: &str, names: &Names) -> String {
     )
 }
 
-/// Strips all newtype wrappers.
 fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
     newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
 }
 
-/// Finds a table among the newtype wrappers of `id`.
 fn table_in(schema: &Schema, id: ShapeId) -> Option<ShapeId> {
     newtypes(schema, id)
         .find(|(_, shape)| shape.is_table())
         .map(|(id, _)| id)
 }
 
-/// Iterates inwards from `id` through its newtype wrappers.
 fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
-    // A client may send a schema with a cycle of newtypes.
+    // The bound is needed because a client may send a cycle of newtypes.
     const NEWTYPES_MAX: usize = 64;
 
     let inner = |id: &ShapeId| match schema.shape(*id) {

@@ -1,8 +1,8 @@
 //! Discovers the default values of new fields, so that they can be stored with the state.
 //!
-//! Serde only reveals a default as part of a whole value, so we decode old values, both generated
-//! and stored, re-encode them, and extract the new fields. The inputs depend only on the log, so
-//! all binaries find the same fields.
+//! Serde only reveals a default as part of a whole value. We therefore decode old values, both
+//! generated and stored, encode them in the new layout, and extract the bytes of the new fields.
+//! The inputs depend only on the log, so all binaries find the same fields.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,6 @@ use super::generate::generate_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
-/// Collects defaults for the fields that a schema change adds.
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
     change: Mapping,
@@ -21,26 +20,28 @@ pub(crate) struct Defaults {
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
 impl Defaults {
-    /// Starts from generated values of `T`. `change` maps `before` to `after`, and `to_own` maps
-    /// each of them to the schema of `T`.
+    /// Collects defaults from generated values of `T`.
+    ///
+    /// `change` maps `before` to `after`, and the last two mappings map those schemas to that of
+    /// `T`.
     pub(crate) fn of<T: Message>(
         change: Mapping,
         [before, after]: [&Schema; 2],
-        to_own: [&Mapping; 2],
+        [before_to_own, after_to_own]: [&Mapping; 2],
     ) -> Self {
         let mut defaults = Self {
             change,
             found: Found::new(),
         };
-        for sample in generate_older::<T>(before, to_own[0]) {
-            if let Ok(row) = encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new()) {
+
+        for sample in generate_older::<T>(before, before_to_own) {
+            if let Ok(row) = encode_older(&sample, after_to_own, NewVariants::Kept, Vec::new()) {
                 defaults.add(after, &row);
             }
         }
         defaults
     }
 
-    /// Collects defaults from an old row that has been re-encoded in the schema `after`.
     pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
         let mut walk = Walk {
             schema: after,
@@ -63,7 +64,6 @@ impl Defaults {
     }
 }
 
-/// Scans an encoded value for the bytes of new fields.
 struct Walk<'a> {
     schema: &'a Schema,
     change: &'a Mapping,
@@ -78,11 +78,15 @@ impl Walk<'_> {
         Some(value)
     }
 
-    /// Consumes one value of type `id`. `step` is `None` inside a new part.
+    /// Consumes one value of type `id`, and records the bytes of the new fields in it.
+    ///
+    /// `step` is `None` inside a new part. Returns `None` if the value can't be parsed.
     fn visit(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
         let shape = self.schema.shape(id);
         let change = self.change;
         let step_of = |position| change.step_of_part(step?, position);
+
+        // Containers yield the number of times that their parts repeat. Other shapes return early.
         let count = match shape {
             Shape::Unknown => return None,
             Shape::Primitive(Primitive::Unit) => return Some(()),
@@ -103,6 +107,7 @@ impl Walk<'_> {
             Shape::Option(_) | Shape::Seq(_) | Shape::Map(..) => self.take()?,
             Shape::Tuple(_) | Shape::Struct(..) => 1_usize,
         };
+
         for (position, part) in (0..count).flat_map(|_| shape.parts().enumerate()) {
             let start = self.rest;
             self.visit(part, step_of(position))?;
@@ -110,10 +115,12 @@ impl Walk<'_> {
                 && step_of(position).is_none()
             {
                 let bytes = &start[..start.len() - self.rest.len()];
-                self.found
+                let default = self
+                    .found
                     .entry((step, position))
-                    .or_insert(Some(bytes.to_vec()))
-                    .take_if(|known| known != bytes);
+                    .or_insert(Some(bytes.to_vec()));
+                // A value that varies between rows isn't a constant default.
+                default.take_if(|earlier| earlier != bytes);
             }
         }
         Some(())

@@ -1,9 +1,9 @@
 //! Generates diverse values of a type, to check key order and find the defaults of new fields.
 //!
-//! Each part of a value is one of a few *options*. The search finds a value that the type accepts,
-//! then tries every option for each part while holding the others fixed. This yields values that
-//! differ in just one part, even if several parts validate their input. An option that exposes new
-//! parts, such as another variant, becomes another starting point.
+//! Each part of a value is chosen from a few *options*. The search first finds a value that the
+//! type accepts, and then tries every option for each part while holding the others fixed. This
+//! yields values that differ in one part only, even if several parts validate their input. If an
+//! option exposes new parts, as a variant does, those are varied in turn.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,15 +14,12 @@ use crate::mixing::mix;
 use crate::panics::catch;
 use crate::service::{Message, encode_append, type_name};
 
-/// Limits the attempts in a whole search.
 const ATTEMPTS_MAX: u64 = 20_000;
-/// Values generated from scratch; the rest are variations of them.
 const STARTS: usize = 3;
-/// Limits the attempts to complete one partial value.
 const FILLS_MAX: usize = 600;
 const DEPTH_MAX: u32 = 20;
 
-/// These straddle changes in sign, digit count and byte count, and are too small to cause
+/// Numbers on both sides of each change in sign, digit count and byte count, all too small to cause
 /// overflows.
 const NUMBERS: &[i32] = &[
     0, 1, 2, 9, 10, 12, 100, 127, 128, 255, 256, 1000, 2001, 3600, 40_000, -1, -2, -10, -3600,
@@ -60,7 +57,6 @@ pub(super) fn generate_older<T: Message>(
 #[derive(Clone, Copy)]
 struct Choice {
     option: usize,
-    /// Number of options.
     count: usize,
     /// Whether this determines which other parts exist, as a variant or length does.
     is_structure: bool,
@@ -90,27 +86,29 @@ impl<'a, T: Message> Search<'a, T> {
         }
     }
 
-    /// Tries every option of each choice that `varies` selects, one at a time.
-    fn run(mut self, varies: fn(&Choice) -> bool) -> Vec<(T, String)> {
-        let mut starts = VecDeque::from_iter(
+    /// Generates values by trying every option of each choice that `should_vary` selects.
+    fn run(mut self, should_vary: fn(&Choice) -> bool) -> Vec<(T, String)> {
+        let mut queue = VecDeque::from_iter(
             (0..STARTS).filter_map(|_| self.fill(&Choices::new(), 5 * FILLS_MAX)),
         );
-        let mut reached = BTreeSet::from_iter(starts.iter().flat_map(Choices::keys).copied());
-        while let Some(start) = starts.pop_front()
+        let mut seen_paths = BTreeSet::from_iter(queue.iter().flat_map(Choices::keys).copied());
+
+        while let Some(base) = queue.pop_front()
             && self.attempts < ATTEMPTS_MAX
         {
-            for (path, choice) in start.iter().filter(|(_, choice)| varies(choice)) {
+            for (path, choice) in base.iter().filter(|(_, choice)| should_vary(choice)) {
                 for option in (0..choice.count).filter(|option| *option != choice.option) {
-                    let mut choices = start.clone();
+                    let mut choices = base.clone();
                     choices.insert(*path, Choice { option, ..*choice });
-                    let Some(found) = self.fill(&choices, FILLS_MAX) else {
+                    let Some(accepted) = self.fill(&choices, FILLS_MAX) else {
                         continue;
                     };
 
-                    let reached_before = reached.len();
-                    reached.extend(found.keys());
-                    if reached.len() > reached_before {
-                        starts.push_back(found);
+                    // If this option exposed new parts, vary those too.
+                    let seen_before = seen_paths.len();
+                    seen_paths.extend(accepted.keys());
+                    if seen_paths.len() > seen_before {
+                        queue.push_back(accepted);
                     }
                 }
             }
@@ -125,9 +123,10 @@ impl<'a, T: Message> Search<'a, T> {
         self.values
     }
 
-    /// Varies the parts that aren't `given` until `T` accepts the value, and returns all choices.
+    /// Varies the parts that aren't `given` until `T` accepts the value. Stores that value and
+    /// returns its choices, or returns `None` after giving up.
     fn fill(&mut self, given: &Choices, attempts_max: usize) -> Option<Choices> {
-        let mut kept = given.clone();
+        let mut fixed = given.clone();
         for attempt in 1..=attempts_max {
             self.attempts += 1;
             if self.attempts > ATTEMPTS_MAX || self.panics >= PANICS_MAX {
@@ -136,7 +135,7 @@ impl<'a, T: Message> Search<'a, T> {
 
             let mut generator = Generator {
                 schema: self.schema,
-                given: &kept,
+                given: &fixed,
                 attempt: self.attempts,
                 made: Choices::new(),
                 bytes: Vec::new(),
@@ -154,26 +153,30 @@ impl<'a, T: Message> Search<'a, T> {
                     Err(_) => self.panics += 1,
                 }
             }
-            if generator.made.keys().all(|path| given.contains_key(path)) {
+
+            let has_free_choices = generator.made.keys().any(|path| !given.contains_key(path));
+            if !has_free_choices {
                 return None;
             }
 
-            // The parts before the last one read are probably valid, so keep them. Start over
-            // occasionally in case a constraint spans several parts.
-            let made = generator.made;
-            let offsets = made.values().map(|choice| choice.offset);
-            let last = offsets.filter(|offset| *offset < consumed).max();
-            kept = given.clone();
+            // The last part that was read probably caused the rejection, so keep the ones before
+            // it. Start over occasionally, in case a constraint spans several parts.
+            let choices = generator.made;
+            let offsets = choices.values().map(|choice| choice.offset);
+            let rejected_offset = offsets.filter(|offset| *offset < consumed).max();
+            fixed = given.clone();
             if attempt % FILLS_MAX > 0 {
-                let made = made.into_iter();
-                kept.extend(made.filter(|(_, choice)| Some(choice.offset) < last));
+                fixed.extend(
+                    choices
+                        .into_iter()
+                        .filter(|(_, choice)| Some(choice.offset) < rejected_offset),
+                );
             }
         }
         None
     }
 }
 
-/// Generates the encoding of one value from a schema.
 struct Generator<'a> {
     schema: &'a Schema,
     given: &'a Choices,
@@ -184,6 +187,8 @@ struct Generator<'a> {
 }
 
 impl Generator<'_> {
+    /// Chooses one of `count` options for the part at `path`: the given one, or else a pseudorandom
+    /// one.
     fn choose(&mut self, path: u64, count: usize, is_structure: bool) -> usize {
         let random = (mix(&[self.attempt, path]) % count.max(1) as u64) as usize;
         let option = self.given.get(&path).map_or(random, |given| given.option);
@@ -216,8 +221,8 @@ impl Generator<'_> {
         }
 
         let shape = self.schema.shape(id);
-        let child = |position: usize| mix(&[path, position as u64]);
-        let count = match shape {
+        let child_path = |position: usize| mix(&[path, position as u64]);
+        let repetitions = match shape {
             Shape::Unknown => return None,
             Shape::Primitive(primitive) => {
                 self.primitive(path, *primitive);
@@ -227,37 +232,34 @@ impl Generator<'_> {
                 let index = self.choose_prefix(path, variants.len());
                 let variant = variants.get(index)?;
                 self.parts.push(variant.names.first().to_owned());
-                return self.make(variant.shape.unwrap_or(UNIT), child(index), depth + 1);
+                return self.make(variant.shape.unwrap_or(UNIT), child_path(index), depth + 1);
             }
             Shape::Option(_) => self.choose_prefix(path, 2),
             Shape::Seq(_) | Shape::Map(..) => self.choose_prefix(path, 3),
             Shape::Tuple(_) | Shape::Newtype(..) | Shape::Struct(..) => 1,
         };
 
-        for (position, part) in (0..count).flat_map(|_| shape.parts()).enumerate() {
-            self.make(part, child(position), depth + 1)?;
+        for (position, part) in (0..repetitions).flat_map(|_| shape.parts()).enumerate() {
+            self.make(part, child_path(position), depth + 1)?;
         }
         Some(())
     }
 
     fn primitive(&mut self, path: u64, primitive: Primitive) {
-        let text = |at: usize| {
-            TEXTS
-                .get(at)
-                .unwrap_or_else(|| &MORE_TEXTS[at - TEXTS.len()])
-        };
+        const CHARS: [char; 6] = ['a', 'A', 'b', 'B', '1', 'é'];
+
         let count = if primitive == Primitive::String {
             TEXTS.len() + MORE_TEXTS.len()
         } else {
             NUMBERS.len()
         };
-        let at = self.choose(path, count, false);
-        let number = NUMBERS[at % NUMBERS.len()];
+        let option = self.choose(path, count, false);
+        let number = NUMBERS[option % NUMBERS.len()];
         let unsigned = number.unsigned_abs();
 
         match primitive {
             Primitive::Unit => {}
-            Primitive::Bool => self.write(at % 2 == 1),
+            Primitive::Bool => self.write(option % 2 == 1),
             Primitive::I8 => self.write(number as i8),
             Primitive::U8 => self.write(unsigned as u8),
             Primitive::I16 => self.write(number as i16),
@@ -268,9 +270,10 @@ impl Generator<'_> {
             }
             Primitive::F32 => self.write(number as f32 / 4.0),
             Primitive::F64 => self.write(f64::from(number) / 4.0),
-            Primitive::Char => self.write(['a', 'A', 'b', 'B', '1', 'é'][at % 6]),
-            Primitive::String => self.write(text(at)),
-            Primitive::Bytes => self.byte_string(path, LENS[at % LENS.len()]),
+            Primitive::Char => self.write(CHARS[option % CHARS.len()]),
+            Primitive::String if option < TEXTS.len() => self.write(TEXTS[option]),
+            Primitive::String => self.write(MORE_TEXTS[option - TEXTS.len()]),
+            Primitive::Bytes => self.byte_string(path, LENS[option % LENS.len()]),
         }
     }
 
@@ -279,9 +282,9 @@ impl Generator<'_> {
 
         // Varying the first and last byte is enough to reveal the sort order.
         let mut bytes = vec![1_u8; len];
-        for end in [0, len.saturating_sub(1)].into_iter().take(len) {
-            let path = mix(&[path, end.min(1) as u64]);
-            bytes[end] = OPTIONS[self.choose(path, OPTIONS.len(), false)];
+        for index in [0, len.saturating_sub(1)].into_iter().take(len) {
+            let byte_path = mix(&[path, u64::from(index > 0)]);
+            bytes[index] = OPTIONS[self.choose(byte_path, OPTIONS.len(), false)];
         }
 
         encode_append(&mut self.bytes, &bytes);

@@ -4,13 +4,6 @@
 //! records that type, which lets another binary check that it would interpret the bytes the same
 //! way (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
-//! | Module | Purpose |
-//! |---|---|
-//! | `trace` | Derives a schema from a type's `Deserialize` implementation |
-//! | `compare` | Checks that one schema extends another, and maps between them |
-//! | `read`, `write` | Decode and encode values in the layout of an older schema |
-//! | `generate`, `defaults` | Generate values to check key order and find the defaults of new fields |
-//!
 //! The `serde-reflection` crate also traces types, but it needs a sample value for each type that
 //! validates its input, and can't tell which fields have defaults.
 
@@ -131,10 +124,10 @@ impl Names {
         self.iter().next().unwrap_or_default()
     }
 
-    /// Whether both refer to the same field or variant.
+    /// Whether the two share a name, and so refer to the same field or variant.
     fn overlaps(&self, other: &Self) -> bool {
         self.iter()
-            .any(|name| other.iter().any(|same| name == same))
+            .any(|name| other.iter().any(|other_name| name == other_name))
     }
 }
 
@@ -144,13 +137,13 @@ impl fmt::Display for Names {
     }
 }
 
-/// Stands for the `()` in a unit variant.
+/// A pseudo id for the `()` in a unit variant.
 const UNIT: ShapeId = ShapeId::MAX;
 
 /// Limits the names per field or variant, to bound the cost of comparing schemas.
 const NAMES_MAX: usize = 32;
 
-/// Shapes printed per type before the rest is elided with `…`.
+/// How many shapes a formatted type shows before the rest is elided with `…`.
 const TEXT_SHAPES_MAX: usize = 12;
 
 impl Schema {
@@ -170,7 +163,6 @@ impl Schema {
         trace::binary::<T>(true)
     }
 
-    /// Returns the key and row schemas of `table`.
     pub(crate) fn pair_of(&self, table: ShapeId) -> Option<[Self; 2]> {
         let Shape::Newtype(_, map) = self.shape(table) else {
             return None;
@@ -179,34 +171,39 @@ impl Schema {
             return None;
         };
 
-        // Move the shape to the root position. Unreachable shapes are harmless.
-        let rooted = |root: &ShapeId| {
-            let mut shapes = self.shapes.clone();
-            shapes[Self::ROOT] = shapes[*root].clone();
-            shapes.push(self.shapes[Self::ROOT].clone());
-            let former_root = shapes.len() - 1;
-            for id in shapes.iter_mut().flat_map(Shape::parts_mut) {
-                if *id == Self::ROOT {
-                    *id = former_root;
-                }
-            }
-            Self { shapes }
-        };
-        Some([key, row].map(rooted))
+        Some([*key, *row].map(|root| self.rooted_at(root)))
     }
 
-    /// Iterates over the id and row schema of each table.
+    /// Returns a copy of the schema whose top-level type is `root`. Unreachable shapes remain,
+    /// which is harmless.
+    fn rooted_at(&self, root: ShapeId) -> Self {
+        let mut shapes = self.shapes.clone();
+        shapes[Self::ROOT] = shapes[root].clone();
+
+        // Other shapes may refer to the former root, so keep it under a new id.
+        shapes.push(self.shapes[Self::ROOT].clone());
+        let former_root = shapes.len() - 1;
+        for id in shapes.iter_mut().flat_map(Shape::parts_mut) {
+            if *id == Self::ROOT {
+                *id = former_root;
+            }
+        }
+        Self { shapes }
+    }
+
     pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
         let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
         tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))
     }
 
-    /// Names the fields that contain shape `id` for an error message, falling back to the type.
+    /// Names the fields that contain shape `id`, for an error message. Falls back to the name of
+    /// its type.
     pub(crate) fn place_of(&self, id: ShapeId) -> String {
+        // Search outwards through unnamed containers, until a struct or newtype provides a name.
         let mut queue = vec![id];
-        let mut places = Vec::new();
-        let mut next = 0;
-        while let Some(&inner) = queue.get(next) {
+        let mut locations = Vec::new();
+        let mut visited = 0;
+        while let Some(&inner) = queue.get(visited) {
             for (outer, shape) in self.shapes.iter().enumerate() {
                 if !shape.parts().any(|part| part == inner) {
                     continue;
@@ -215,20 +212,20 @@ impl Schema {
                     // A `MigratingTable`'s fields are an implementation detail.
                     Shape::Struct(name, fields) if name != "MigratingTable" => {
                         let matching = fields.iter().filter(|field| field.shape == inner);
-                        places.extend(matching.map(|field| format!("{name}::{}", field.names)));
+                        locations.extend(matching.map(|field| format!("{name}::{}", field.names)));
                     }
-                    Shape::Newtype(name, _) if !shape.is_table() => places.push(name.clone()),
+                    Shape::Newtype(name, _) if !shape.is_table() => locations.push(name.clone()),
                     _ if !queue.contains(&outer) => queue.push(outer),
                     _ => {}
                 }
             }
-            next += 1;
+            visited += 1;
         }
 
-        if places.is_empty() {
+        if locations.is_empty() {
             self.text(id)
         } else {
-            places.join("` or `")
+            locations.join("` or `")
         }
     }
 
@@ -261,26 +258,26 @@ impl Schema {
     /// Tracing decodes generated values in order, so it can't reach a tuple element that follows a
     /// type which rejects them all, such as a product code with a check digit.
     pub fn gaps(&self) -> Vec<String> {
-        let has_gap = |id: ShapeId| {
-            self.shapes[id]
+        let has_gap = |id: &ShapeId| {
+            self.shapes[*id]
                 .parts()
                 .any(|part| self.shapes[part] == Shape::Unknown)
         };
-        let name = |id: ShapeId| {
-            let variant = self.shapes.iter().find_map(|shape| {
-                let Shape::Enum(name, variants) = shape else {
-                    return None;
-                };
-                let variant = variants.iter().find(|variant| variant.shape == Some(id))?;
-                Some(format!("{name}::{}", variant.names))
-            });
-            variant.unwrap_or_else(|| self.text(id))
-        };
 
         (0..self.shapes.len())
-            .filter(|id| has_gap(*id))
-            .map(name)
+            .filter(has_gap)
+            .map(|id| self.variant_name(id).unwrap_or_else(|| self.text(id)))
             .collect()
+    }
+
+    fn variant_name(&self, id: ShapeId) -> Option<String> {
+        self.shapes.iter().find_map(|shape| {
+            let Shape::Enum(name, variants) = shape else {
+                return None;
+            };
+            let variant = variants.iter().find(|variant| variant.shape == Some(id))?;
+            Some(format!("{name}::{}", variant.names))
+        })
     }
 
     /// Formats a type in Rust syntax, showing structs and enums by name only.
@@ -288,30 +285,31 @@ impl Schema {
         self.text_within(id, &Cell::new(TEXT_SHAPES_MAX))
     }
 
+    /// Formats a type, spending one unit of `budget` per shape so that the output stays short.
     fn text_within(&self, id: ShapeId, budget: &Cell<usize>) -> String {
         let Some(remaining) = budget.get().checked_sub(1) else {
             return "…".to_owned();
         };
         budget.set(remaining);
 
-        let part = |id: &ShapeId| self.text_within(*id, budget);
+        let nested = |id: &ShapeId| self.text_within(*id, budget);
         match self.shape(id) {
             Shape::Unknown => "?".to_owned(),
             Shape::Primitive(Primitive::Unit) => "()".to_owned(),
             Shape::Primitive(Primitive::String) => "String".to_owned(),
             Shape::Primitive(primitive) => format!("{primitive:?}").to_lowercase(),
-            Shape::Option(item) => format!("Option<{}>", part(item)),
-            Shape::Seq(item) => format!("Vec<{}>", part(item)),
-            Shape::Map(key, value) => format!("Map<{}, {}>", part(key), part(value)),
+            Shape::Option(item) => format!("Option<{}>", nested(item)),
+            Shape::Seq(item) => format!("Vec<{}>", nested(item)),
+            Shape::Map(key, value) => format!("Map<{}, {}>", nested(key), nested(value)),
             Shape::Tuple(items) if items.len() > 8 => {
-                format!("[{}; {}]", part(&items[0]), items.len())
+                format!("[{}; {}]", nested(&items[0]), items.len())
             }
             Shape::Tuple(items) => format!(
                 "({})",
-                items.iter().map(part).collect::<Vec<_>>().join(", ")
+                items.iter().map(nested).collect::<Vec<_>>().join(", ")
             ),
             table @ Shape::Newtype(_, map) if table.is_table() => {
-                part(map).replacen("Map", "Table", 1)
+                nested(map).replacen("Map", "Table", 1)
             }
             Shape::Newtype(name, _) | Shape::Struct(name, _) | Shape::Enum(name, _) => name.clone(),
         }
@@ -321,8 +319,8 @@ impl Schema {
 /// Prints the type, followed by one line for each named type in it.
 impl fmt::Display for Schema {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
-        let variant = |Variant { names, shape }: &Variant| {
+        let format_field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
+        let format_variant = |Variant { names, shape }: &Variant| {
             let Some(id) = *shape else {
                 return names.to_string();
             };
@@ -340,11 +338,11 @@ impl fmt::Display for Schema {
                     write!(f, "\n  struct {name}({})", self.text(*inner))?;
                 }
                 Shape::Struct(name, fields) => {
-                    let fields: Vec<_> = fields.iter().map(field).collect();
+                    let fields: Vec<_> = fields.iter().map(format_field).collect();
                     write!(f, "\n  struct {name} {{ {} }}", fields.join(", "))?;
                 }
                 Shape::Enum(name, variants) => {
-                    let variants: Vec<_> = variants.iter().map(variant).collect();
+                    let variants: Vec<_> = variants.iter().map(format_variant).collect();
                     write!(f, "\n  enum {name} {{ {} }}", variants.join(", "))?;
                 }
                 _ => {}
@@ -373,7 +371,6 @@ impl Shape {
         }
     }
 
-    /// Iterates over the directly nested types.
     fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {
             Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),
@@ -394,19 +391,19 @@ impl TryFrom<Vec<Shape>> for Schema {
     type Error = &'static str;
 
     fn try_from(shapes: Vec<Shape>) -> Result<Self, Self::Error> {
-        let has_few_names = |shape: &Shape| match shape {
+        let is_within_names_max = |shape: &Shape| match shape {
             Shape::Struct(_, fields) => fields.iter().all(|field| field.names.0.len() <= NAMES_MAX),
             Shape::Enum(_, variants) => variants
                 .iter()
                 .all(|variant| variant.names.0.len() <= NAMES_MAX),
             _ => true,
         };
-        let is_closed = shapes
+        let are_ids_valid = shapes
             .iter()
             .flat_map(Shape::parts)
             .all(|part| part < shapes.len());
 
-        if shapes.is_empty() || !is_closed || !shapes.iter().all(has_few_names) {
+        if shapes.is_empty() || !are_ids_valid || !shapes.iter().all(is_within_names_max) {
             return Err("the shapes do not form a valid schema");
         }
         Ok(Self { shapes })

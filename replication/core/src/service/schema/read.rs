@@ -1,7 +1,7 @@
 //! Decodes values from the layout of an older schema.
 //!
-//! If a struct has new fields without recorded defaults, we present the old fields as a map, so
-//! that its derived implementation fills in the rest. Unchanged parts go straight to postcard.
+//! If a struct has new fields without recorded defaults, we present its old fields as a map, so
+//! that its derived `Deserialize` fills in the others. Unchanged parts go straight to postcard.
 
 use std::marker::PhantomData;
 
@@ -15,7 +15,6 @@ use serde::de::{
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Decodes all of `bytes`, giving new fields their defaults.
 pub(crate) fn decode_older<T: DeserializeOwned>(
     bytes: &[u8],
     mapping: &Mapping,
@@ -23,16 +22,15 @@ pub(crate) fn decode_older<T: DeserializeOwned>(
     decode_seed(bytes, mapping, PhantomData)
 }
 
-/// Like [`decode_older`], for a type only known at runtime.
 pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     bytes: &'de [u8],
     mapping: &'de Mapping,
     seed: T,
 ) -> Result<T::Value, String> {
-    let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut from, mapping.root(NewVariants::Kept), seed)
+    let mut input = postcard::Deserializer::from_bytes(bytes);
+    let value = read(&mut input, mapping.root(NewVariants::Kept), seed)
         .map_err(|error| error.to_string())?;
-    match from.finalize().map_err(|error| error.to_string())? {
+    match input.finalize().map_err(|error| error.to_string())? {
         [] => Ok(value),
         rest => Err(format!("{} bytes are left over", rest.len())),
     }
@@ -43,47 +41,46 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
 /// This checks the bytes rather than the decoded value, because a duplicate map key could hide a
 /// new variant in the value it overwrites.
 pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
-    let from = &mut postcard::Deserializer::from_bytes(bytes);
-    read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
+    let input = &mut postcard::Deserializer::from_bytes(bytes);
+    read(input, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
 /// Like [`decode_older`], but fails with the number of bytes consumed.
 pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, usize> {
-    let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut from, mapping.root(NewVariants::Kept), PhantomData);
-    value.map_err(|_| bytes.len() - from.finalize().map_or(0, <[u8]>::len))
+    let mut input = postcard::Deserializer::from_bytes(bytes);
+    let value = read(&mut input, mapping.root(NewVariants::Kept), PhantomData);
+    value.map_err(|_| bytes.len() - input.finalize().map_or(0, <[u8]>::len))
 }
 
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
 
+/// Deserializes one value, directly with postcard if its layout is unchanged.
 fn read<'de, T: DeserializeSeed<'de>>(
-    from: &mut Input<'de>,
-    at: Cursor<'de>,
+    input: &mut Input<'de>,
+    cursor: Cursor<'de>,
     seed: T,
 ) -> Result<T::Value, Error> {
-    if at.is_same() {
-        seed.deserialize(from).map_err(Error::custom)
+    if cursor.is_same() {
+        seed.deserialize(input).map_err(Error::custom)
     } else {
-        seed.deserialize(Reader { from, at })
+        seed.deserialize(Reader { input, cursor })
     }
 }
 
-/// Deserializes a value whose layout has changed.
 struct Reader<'a, 'de> {
-    from: &'a mut Input<'de>,
-    at: Cursor<'de>,
+    input: &'a mut Input<'de>,
+    cursor: Cursor<'de>,
 }
 
 impl<'a, 'de> Reader<'a, 'de> {
-    /// Reads a length, flag or variant index.
     fn number<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
-        T::deserialize(&mut *self.from).map_err(Error::custom)
+        T::deserialize(&mut *self.input).map_err(Error::custom)
     }
 
     fn parts(self, remaining: usize, kind: Kind) -> Parts<'a, 'de> {
         Parts {
-            from: self.from,
-            at: self.at,
+            input: self.input,
+            cursor: self.cursor,
             kind,
             next: 0,
             remaining,
@@ -94,7 +91,7 @@ impl<'a, 'de> Reader<'a, 'de> {
 macro_rules! forward {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.from.$method(visitor).map_err(Error::custom)
+            self.input.$method(visitor).map_err(Error::custom)
         })*
     };
 }
@@ -133,7 +130,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
         if self.number()? {
             visitor.visit_some(Reader {
-                at: self.at.kept(0),
+                cursor: self.cursor.kept(0),
                 ..self
             })
         } else {
@@ -189,12 +186,12 @@ impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
         let index: u32 = self.number()?;
-        let at = self
-            .at
+        let cursor = self
+            .cursor
             .variant(index)
             .ok_or_else(|| Error::custom("a new variant"))?;
         let variant = seed.deserialize(U32Deserializer::new(index))?;
-        Ok((variant, Self { at, ..self }))
+        Ok((variant, Self { cursor, ..self }))
     }
 }
 
@@ -206,7 +203,7 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
-        read(self.from, self.at, seed)
+        read(self.input, self.cursor, seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
@@ -218,7 +215,7 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let needs_defaults = self.at.needs_defaults();
+        let needs_defaults = self.cursor.needs_defaults();
         let parts = self.parts(fields.len(), Kind::Fields);
         if needs_defaults {
             visitor.visit_map(parts)
@@ -232,14 +229,12 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
 enum Kind {
     /// A sequence or map, whose items share one shape.
     Items,
-    /// A tuple or struct.
     Fields,
 }
 
-/// Access to the items or fields of a value in an older layout.
 struct Parts<'a, 'de> {
-    from: &'a mut Input<'de>,
-    at: Cursor<'de>,
+    input: &'a mut Input<'de>,
+    cursor: Cursor<'de>,
     kind: Kind,
     next: usize,
     remaining: usize,
@@ -252,9 +247,11 @@ impl<'de> Parts<'_, 'de> {
         position: usize,
         seed: T,
     ) -> Result<T::Value, Error> {
-        match self.at.default(position) {
-            Some((bytes, at)) => read(&mut postcard::Deserializer::from_bytes(bytes), at, seed),
-            None => read(self.from, self.at.kept(position), seed),
+        match self.cursor.default(position) {
+            Some((bytes, cursor)) => {
+                read(&mut postcard::Deserializer::from_bytes(bytes), cursor, seed)
+            }
+            None => read(self.input, self.cursor.kept(position), seed),
         }
     }
 }
@@ -289,11 +286,12 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
         if self.kind == Kind::Items {
             return self.next_element_seed(seed);
         }
-        // Skip the new fields that serde has to default.
-        while self.at.part(self.next).is_none() && self.at.default(self.next).is_none() {
+
+        // Skip new fields without a recorded default, so that serde supplies it.
+        while self.cursor.part(self.next).is_none() && self.cursor.default(self.next).is_none() {
             self.next += 1;
         }
-        self.at
+        self.cursor
             .name(self.next)
             .map(|name| seed.deserialize(StrDeserializer::new(name)))
             .transpose()
@@ -301,9 +299,11 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
         if self.kind == Kind::Items {
-            return read(self.from, self.at.kept(1), seed);
+            return read(self.input, self.cursor.kept(1), seed);
         }
+
+        let position = self.next;
         self.next += 1;
-        self.read(self.next - 1, seed)
+        self.read(position, seed)
     }
 }

@@ -7,10 +7,7 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Appends `value` to `to` in the older layout, omitting new fields.
-///
-/// # Errors
-/// Fails on a refused variant, or if the type's `Serialize` implementation does.
+/// Appends `value` to `to` in the older layout, omitting new fields. Fails on a refused variant.
 pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
@@ -18,11 +15,11 @@ pub(crate) fn encode_older<T: Serialize>(
     to: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
     let refused = &Cell::new(None);
-    let at = Place {
+    let place = Place {
         cursor: mapping.root(new_variants),
         refused,
     };
-    postcard::to_extend(&Older(value, at), to).map_err(|error| match refused.get() {
+    postcard::to_extend(&Older(value, place), to).map_err(|error| match refused.get() {
         Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
         None => error.to_string(),
     })
@@ -49,6 +46,7 @@ impl Place<'_> {
         }
     }
 
+    /// Descends into a variant, or records its name and fails if it is refused.
     fn variant<E: ser::Error>(
         self,
         name: &'static str,
@@ -63,16 +61,15 @@ impl Place<'_> {
     }
 }
 
-/// Serializes a value in the older layout.
 struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
 
 impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let Self(value, at) = *self;
-        if at.cursor.is_same() {
+        let Self(value, place) = *self;
+        if place.cursor.is_same() {
             value.serialize(to)
         } else {
-            value.serialize(Writer::new(to, at))
+            value.serialize(Writer::new(to, place))
         }
     }
 }
@@ -80,23 +77,21 @@ impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
 /// Forwards to the serializer `to`, omitting new fields.
 struct Writer<'a, S> {
     to: S,
-    at: Place<'a>,
+    place: Place<'a>,
     next: usize,
 }
 
 impl<'a, S> Writer<'a, S> {
-    fn new(to: S, at: Place<'a>) -> Self {
-        Self { to, at, next: 0 }
+    fn new(to: S, place: Place<'a>) -> Self {
+        Self { to, place, next: 0 }
     }
 
-    /// Advances to the next element or field, returning `None` if it is new.
     fn advance(&mut self) -> Option<Place<'a>> {
         self.next += 1;
-        self.at.part(self.next - 1)
+        self.place.part(self.next - 1)
     }
 }
 
-/// Like [`Writer`], for the items of a sequence or map.
 struct Collection<'a, S> {
     to: S,
     /// The item's place, or the key's and the value's.
@@ -104,10 +99,10 @@ struct Collection<'a, S> {
 }
 
 impl<'a, S> Collection<'a, S> {
-    fn new(to: S, at: Place<'a>) -> Self {
+    fn new(to: S, place: Place<'a>) -> Self {
         Self {
             to,
-            parts: [at.kept(0), at.kept(1)],
+            parts: [place.kept(0), place.kept(1)],
         }
     }
 }
@@ -145,7 +140,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        self.to.serialize_some(&Older(value, self.at.kept(0)))
+        self.to.serialize_some(&Older(value, self.place.kept(0)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -154,7 +149,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         value: &T,
     ) -> Result<S::Ok, S::Error> {
         self.to
-            .serialize_newtype_struct(name, &Older(value, self.at))
+            .serialize_newtype_struct(name, &Older(value, self.place))
     }
 
     fn serialize_unit_variant(
@@ -163,7 +158,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         index: u32,
         variant: &'static str,
     ) -> Result<S::Ok, S::Error> {
-        self.at.variant(name, index, variant)?;
+        self.place.variant(name, index, variant)?;
         self.to.serialize_unit_variant(name, index, variant)
     }
 
@@ -174,9 +169,9 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         variant: &'static str,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        let at = self.at.variant(name, index, variant)?;
+        let place = self.place.variant(name, index, variant)?;
         self.to
-            .serialize_newtype_variant(name, index, variant, &Older(value, at))
+            .serialize_newtype_variant(name, index, variant, &Older(value, place))
     }
 
     fn serialize_tuple_variant(
@@ -186,9 +181,9 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         variant: &'static str,
         len: usize,
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
-        let at = self.at.variant(name, index, variant)?;
+        let place = self.place.variant(name, index, variant)?;
         let to = self.to.serialize_tuple_variant(name, index, variant, len)?;
-        Ok(Writer::new(to, at))
+        Ok(Writer::new(to, place))
     }
 
     fn serialize_struct_variant(
@@ -198,23 +193,23 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         variant: &'static str,
         len: usize,
     ) -> Result<Self::SerializeStructVariant, S::Error> {
-        let at = self.at.variant(name, index, variant)?;
+        let place = self.place.variant(name, index, variant)?;
         let to = self
             .to
             .serialize_struct_variant(name, index, variant, len)?;
-        Ok(Writer::new(to, at))
+        Ok(Writer::new(to, place))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        Ok(Collection::new(self.to.serialize_seq(len)?, self.at))
+        Ok(Collection::new(self.to.serialize_seq(len)?, self.place))
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        Ok(Collection::new(self.to.serialize_map(len)?, self.at))
+        Ok(Collection::new(self.to.serialize_map(len)?, self.place))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
-        Ok(Writer::new(self.to.serialize_tuple(len)?, self.at))
+        Ok(Writer::new(self.to.serialize_tuple(len)?, self.place))
     }
 
     fn serialize_tuple_struct(
@@ -223,7 +218,7 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeTupleStruct, S::Error> {
         let to = self.to.serialize_tuple_struct(name, len)?;
-        Ok(Writer::new(to, self.at))
+        Ok(Writer::new(to, self.place))
     }
 
     fn serialize_struct(
@@ -231,7 +226,10 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeStruct, S::Error> {
-        Ok(Writer::new(self.to.serialize_struct(name, len)?, self.at))
+        Ok(Writer::new(
+            self.to.serialize_struct(name, len)?,
+            self.place,
+        ))
     }
 }
 
@@ -251,7 +249,7 @@ macro_rules! parts {
                 value: &T,
             ) -> Result<(), S::Error> {
                 let $writer = self;
-                $place.map_or(Ok(()), |at| $writer.to.$method($($key,)? &Older(value, at)))
+                $place.map_or(Ok(()), |place| $writer.to.$method($($key,)? &Older(value, place)))
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {

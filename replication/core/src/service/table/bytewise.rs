@@ -18,7 +18,6 @@ const PAGE_MIN: usize = 4;
 const PAGE_GROWTH: usize = 4;
 const PAGE_MAX: usize = 256;
 
-/// Layer count at which [`ByteTable::read_view`] starts returning `None`.
 const VIEW_DEPTH_MAX: usize = 4;
 
 /// Approximates a row's header, index and filter bytes on disk.
@@ -103,6 +102,8 @@ impl ByteTable {
         replaced
     }
 
+    /// Sets `key` to `value`, or deletes it if `value` is `None`. Passes the old value, if any, to
+    /// `on_old`.
     #[inline(always)]
     fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut on_old: impl FnMut(&SmallBytes)) {
         if undo::is_recording() {
@@ -120,7 +121,9 @@ impl ByteTable {
         on_old: &mut dyn FnMut(&SmallBytes),
     ) {
         let mut replaced = None;
-        self.change_layers(key, value, |old| on_old(replaced.insert(old.clone())));
+        self.change_layers(key, value, |old| {
+            on_old(replaced.insert(old.clone()));
+        });
         undo::record(self, key, replaced);
     }
 
@@ -129,16 +132,16 @@ impl ByteTable {
         let mut layers = self.write();
         layers.change(key, value, on_old);
 
-        let before = self.usage();
+        let old_usage = self.usage();
         self.0.len.store(layers.totals().len, Ordering::Relaxed);
         self.0.size.store(layers.totals().bytes, Ordering::Relaxed);
         match self.0.meter.get() {
-            Some(meter) => meter.update(before, self.usage()),
+            Some(meter) => meter.update(old_usage, self.usage()),
             None => self.attach_to_meter(),
         }
     }
 
-    /// Starts counting this table in the thread's [`Meter`]. Idempotent.
+    /// Adds this table to the current thread's [`Meter`], unless it already has one.
     #[cold]
     pub(crate) fn attach_to_meter(&self) {
         if let Some(meter) = Meter::current()
@@ -159,8 +162,9 @@ impl ByteTable {
 
     /// Iterates over the rows whose keys start with `prefix`.
     pub fn with_prefix(&self, prefix: &[u8]) -> Pairs<'_> {
+        // To get the first key after the range, increment the last byte that isn't 0xff.
         let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-            Some(at) => Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat()),
+            Some(index) => Bound::Excluded([&prefix[..index], &[prefix[index] + 1]].concat()),
             None => Bound::Unbounded,
         };
         self.between(Bound::Included(prefix.to_vec()), end)
@@ -241,7 +245,6 @@ impl ByteTable {
         Self(Arc::clone(&self.0))
     }
 
-    /// Whether both are handles to the same table.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -336,12 +339,12 @@ pub struct Pairs<'a> {
     front: VecDeque<(Bytes, Bytes)>,
     /// In descending order.
     back: VecDeque<(Bytes, Bytes)>,
-    /// Rows to read on the next refill.
     page_len: usize,
 }
 
 impl Pairs<'_> {
-    /// Excludes `key` and everything above it if `is_end`, or else everything below it.
+    /// Shrinks the range so that it ends just before `key` if `is_end`, or else starts just after
+    /// it.
     pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
         let is_kept = |other: &[u8]| if is_end { other < key } else { other > key };
         self.front.retain(|(other, _)| is_kept(other));
@@ -351,33 +354,41 @@ impl Pairs<'_> {
             return;
         };
         let bound = if is_end { end } else { start };
-        if !matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_kept(other)) {
+        let is_already_tighter =
+            matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_kept(other));
+        if !is_already_tighter {
             *bound = Bound::Excluded(key.to_vec());
         }
     }
 
     pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
         let (key, value) = self.next_from(is_reversed)?;
-        let near = if is_reversed {
+        let buffer = if is_reversed {
             &mut self.back
         } else {
             &mut self.front
         };
-        near.push_front((key.clone(), value));
+        buffer.push_front((key.clone(), value));
         Some(key)
     }
 
+    /// Returns the next row in the given direction, reading another page from the table if
+    /// necessary.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
-        let (near, far) = if is_reversed {
+        let (buffer, opposite_buffer) = if is_reversed {
             (&mut self.back, &mut self.front)
         } else {
             (&mut self.front, &mut self.back)
         };
 
-        while near.is_empty()
-            && let Some((start, end)) = self.unread.take()
-            && has_keys(&start, &end)
-        {
+        while buffer.is_empty() {
+            let Some((start, end)) = self.unread.take() else {
+                break;
+            };
+            if !has_keys(&start, &end) {
+                break;
+            }
+
             let keys = (
                 start.as_ref().map(Vec::as_slice),
                 end.as_ref().map(Vec::as_slice),
@@ -386,21 +397,23 @@ impl Pairs<'_> {
             let page = self.table.read().page(scan, self.page_len);
 
             if let Some(last) = page.last_key() {
-                let rest = Bound::Excluded(last.to_vec());
+                let resume_at = Bound::Excluded(last.to_vec());
                 self.unread = Some(if is_reversed {
-                    (start, rest)
+                    (start, resume_at)
                 } else {
-                    (rest, end)
+                    (resume_at, end)
                 });
             }
-            *near = page.into_rows().into();
+            *buffer = page.into_rows().into();
             self.page_len = (self.page_len * PAGE_GROWTH).min(PAGE_MAX);
         }
-        near.pop_front().or_else(|| far.pop_back())
+
+        // Once the range has been read, any remaining rows are buffered at the opposite end.
+        buffer.pop_front().or_else(|| opposite_buffer.pop_back())
     }
 }
 
-/// Whether the range can contain a key. `BTreeMap::range` panics on some that can't.
+/// Whether the range can contain a key. `BTreeMap::range` panics on some empty ranges.
 fn has_keys(start: &End, end: &End) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,

@@ -39,9 +39,9 @@ pub trait Engine: Debug + Send + Sync {
 
     /// Atomically applies and syncs the changes made by `write`.
     ///
-    /// A checkpoint calls [`Batch::retain`] first, and may dip into the disk's
-    /// [floor](crate::storage::DiskSpace::floor). An import fills a new file and calls it only in
-    /// its last commit; none of its commits may go below the floor.
+    /// A checkpoint calls [`Batch::retain`] first, and may use the disk space below the
+    /// [floor](crate::storage::DiskSpace::floor). An import, which fills a new file, calls `retain`
+    /// only in its last commit and must stay above the floor.
     ///
     /// # Errors
     /// After [`StorageError::Full`], nothing has changed and the call may be retried.
@@ -51,8 +51,8 @@ pub trait Engine: Debug + Send + Sync {
     ) -> Result<(), StorageError>;
 
     /// Verifies the checksums of the next
-    /// [`SCRUB_STEP_BYTES`](crate::storage::wal::SCRUB_STEP_BYTES) on disk, bypassing all
-    /// caches. Returns whether this completed a full pass.
+    /// [`SCRUB_STEP_BYTES`](crate::storage::wal::SCRUB_STEP_BYTES) on disk, bypassing all caches.
+    /// Returns whether this completed a full pass.
     fn scrub(&self) -> Result<bool, StorageError>;
 
     /// Returns whether the file has commits, but none that called [`Batch::retain`].
@@ -128,7 +128,6 @@ pub struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    /// An ascending scan from `key`, or from the start if it is `None`.
     pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
         let start = key.map_or(Bound::Unbounded, Bound::Included);
         Self {
@@ -137,7 +136,6 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Compares two keys in the direction of this scan.
     pub(super) fn order<K: Ord>(self, one: &K, other: &K) -> Ordering {
         if self.is_reversed {
             other.cmp(one)
@@ -177,9 +175,14 @@ impl Version for MemoryVersion {
         scan: Scan<'_>,
         each: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        if let Some(pairs) = self.0.get(&table) {
-            scan.direct(pairs.range::<[u8], _>(scan.keys))
-                .all(|(key, value)| each(key, Some(value)));
+        let Some(rows) = self.0.get(&table) else {
+            return Ok(());
+        };
+
+        for (key, value) in scan.direct(rows.range::<[u8], _>(scan.keys)) {
+            if !each(key, Some(value)) {
+                break;
+            }
         }
         Ok(())
     }
@@ -191,11 +194,11 @@ impl Batch for MemoryVersion {
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        let pairs = Arc::make_mut(self.0.entry(table).or_default());
+        let rows = Arc::make_mut(self.0.entry(table).or_default());
         for (key, value) in changes {
             match value {
-                Some(value) => pairs.insert(key.into(), value),
-                None => pairs.remove(&key[..]),
+                Some(value) => rows.insert(key.into(), value),
+                None => rows.remove(&key[..]),
             };
         }
         Ok(())

@@ -12,7 +12,6 @@ use crate::storage::StorageError;
 /// The panic payload that unwinds out of the service when a table can't be read from disk.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
-/// A node's table files, and the first failure to read one.
 #[derive(Debug)]
 pub(crate) struct Directory {
     pub(crate) files: Box<dyn EngineFiles>,
@@ -83,7 +82,6 @@ impl TableFile {
         self.last_id.load(Ordering::Relaxed)
     }
 
-    /// Marks all ids up to `id` as used.
     pub(crate) fn reserve(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
@@ -94,26 +92,27 @@ impl TableFile {
     pub(crate) fn fail(&self, error: &StorageError) -> StorageError {
         let failure = &self.name.directory.failure;
         match error {
-            StorageError::Damaged(what) => self.set_aside(format!("{UNREADABLE}: {what}")),
+            StorageError::Damaged(details) => self.set_aside(format!("{UNREADABLE}: {details}")),
             // An engine may refuse reads after a failed write, even though its last commit is
             // intact.
             _ => failure.get_or_init(|| error.clone()).clone(),
         }
     }
 
-    fn set_aside(&self, mut what: String) -> StorageError {
+    /// Renames the damaged file and records the failure, unless one has already been recorded.
+    fn set_aside(&self, mut message: String) -> StorageError {
         let Name {
             directory, number, ..
         } = &self.name;
-        let _setting_aside = directory.setting_aside.lock();
+        let _guard = directory.setting_aside.lock();
 
-        let describe = || {
+        let failure = directory.failure.get_or_init(|| {
             if let Ok(path) = directory.files.set_aside(*number) {
-                what += &format!("; it is now {path}");
+                message += &format!("; it is now {path}");
             }
-            StorageError::Damaged(what)
-        };
-        directory.failure.get_or_init(describe).clone()
+            StorageError::Damaged(message)
+        });
+        failure.clone()
     }
 }
 
@@ -170,10 +169,11 @@ impl Base {
             .unwrap_or_else(|| self.file.engine.version())
     }
 
-    /// A service that saw the error could diverge from the other replicas, so we unwind instead.
-    /// This bypasses the panic hook, since it isn't a bug in the service.
-    fn or_unwind<T>(&self, read: Result<T, StorageError>) -> T {
-        read.unwrap_or_else(|error| {
+    /// Unwraps the result of a read, or unwinds out of the service, which could diverge from the
+    /// other replicas if it saw the error. This bypasses the panic hook, since the service isn't at
+    /// fault.
+    fn or_unwind<T>(&self, result: Result<T, StorageError>) -> T {
+        result.unwrap_or_else(|error| {
             self.file.fail(&error);
             resume_unwind(Box::new(UNREADABLE))
         })

@@ -1,9 +1,9 @@
 //! Remembers key ranges in which scans found only tombstones.
 //!
-//! A queue is read from the front, which is where its tombstones pile up until a checkpoint and a
-//! compaction remove them. Remembering that range lets the next scan skip it, so each tombstone is
-//! visited about once. Gaps describe a table's logical contents, so they survive checkpoints and
-//! compactions. They are only an optimization, and aren't replicated.
+//! A table used as a queue is read from the front, where its tombstones pile up until a checkpoint
+//! and a compaction remove them. Remembering that range as a *gap* lets the next scan skip it, so
+//! each tombstone is visited about once. Gaps describe a table's logical contents, so they survive
+//! checkpoints and compactions. They aren't replicated.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,7 +15,6 @@ const BYTES_MAX: usize = 128 << 10;
 /// Bytes per gap, on top of its keys.
 const GAP_OVERHEAD: usize = 96;
 
-/// A half-open range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     start: Vec<u8>,
@@ -53,8 +52,9 @@ impl Span {
         !self.ends_after(&self.start)
     }
 
-    /// Returns the part of this span scanned up to and including `key`. A gap ends at its last
-    /// tombstone, so that appending to an empty queue doesn't split it.
+    /// Truncates the span after `key`, in the direction of the scan.
+    ///
+    /// This ends a gap at its last tombstone, so that appending to an empty queue doesn't split it.
     pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
         if is_reversed {
             Self {
@@ -69,7 +69,6 @@ impl Span {
         }
     }
 
-    /// Returns what is left of this span once a scan has passed `inner`.
     pub(super) fn after(&self, inner: &Self, is_reversed: bool) -> Self {
         if is_reversed {
             self.below(inner)
@@ -85,6 +84,7 @@ impl Span {
         }
     }
 
+    /// Returns the part of this span above `inner`, which is empty if `inner` is unbounded.
     fn above(&self, inner: &Self) -> Self {
         match &inner.end {
             Some(end) => Self {
@@ -107,7 +107,6 @@ impl Span {
     }
 }
 
-/// Returns the smallest key that is greater than `key`.
 fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
@@ -126,15 +125,13 @@ impl Gaps {
             return self.containing(&span.start);
         }
 
+        // A reverse scan starts at the span's end, so the last gap before the end must reach it.
         let (_, end) = span.scan(true).keys;
-        let (_, last) = self
+        let (_, last_gap) = self
             .by_start
             .range::<[u8], _>((Bound::Unbounded, end))
             .next_back()?;
-        if !span.above(last).is_empty() {
-            return None;
-        }
-        Some(last)
+        span.above(last_gap).is_empty().then_some(last_gap)
     }
 
     pub(super) fn containing(&self, key: &[u8]) -> Option<&Span> {
@@ -142,10 +139,7 @@ impl Gaps {
             .by_start
             .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
             .next_back()?;
-        if !gap.ends_after(key) {
-            return None;
-        }
-        Some(gap)
+        gap.ends_after(key).then_some(gap)
     }
 
     /// Adds a gap, merging it with any that it overlaps.
@@ -153,13 +147,14 @@ impl Gaps {
         while let Some(old) = self.overlapping(&span).cloned() {
             self.remove(&old);
             span.start = span.start.min(old.start);
+            // An unbounded end on either side makes the merged gap unbounded.
             span.end = span.end.zip(old.end).map(|(new, old)| new.max(old));
         }
+
         self.add(span);
         self.enforce_limit();
     }
 
-    /// Splits the gap around a newly written `key`, if there is one.
     pub(super) fn fill(&mut self, key: &[u8]) {
         let Some(gap) = self.containing(key).cloned() else {
             return;
@@ -182,6 +177,7 @@ impl Gaps {
         if let Some(gap) = self.containing(&span.start) {
             return Some(gap);
         }
+
         let (_, gap) = self
             .by_start
             .range::<[u8], _>(span.scan(false).keys)

@@ -1,14 +1,12 @@
 use std::cmp::Ordering;
 
-/// Leading bytes stored as integers.
 const HEAD_LEN: usize = 16;
-/// Further bytes stored inline.
 const TAIL_LEN: usize = 22;
 
 /// A lexicographically ordered byte string, optimized for fast comparison.
 ///
 /// The first 16 bytes are stored as integers, which decide most comparisons without leaving the
-/// tree node. PostgreSQL calls this an abbreviated key. Keys of up to 38 bytes don't allocate.
+/// tree node, like PostgreSQL's abbreviated keys. Keys of up to 38 bytes don't allocate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
     /// Big-endian and zero-padded.
@@ -34,9 +32,13 @@ impl Tail {
         let Self::Short { len, bytes } = self else {
             return None;
         };
-        let word =
-            |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-        Some((word(0), word(8), word(TAIL_LEN - 8) << 16 | u64::from(*len)))
+        let word_at = |offset: usize| {
+            u64::from_be_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
+        };
+
+        // The last word overlaps the second by two bytes. Shifting them out makes room for `len`.
+        let last_word = word_at(TAIL_LEN - 8) << 16 | u64::from(*len);
+        Some((word_at(0), word_at(8), last_word))
     }
 }
 
@@ -47,7 +49,7 @@ impl Key {
             Some((head, tail)) => (*head, tail),
             None => (padded(bytes), &[][..]),
         };
-        let number = u128::from_be_bytes(head);
+        let head_bits = u128::from_be_bytes(head);
         let tail = match tail.len() {
             0 => Tail::Short {
                 len: bytes.len() as u8,
@@ -60,7 +62,7 @@ impl Key {
             _ => Tail::Long(tail.into()),
         };
         Self {
-            head: ((number >> 64) as u64, number as u64),
+            head: ((head_bits >> 64) as u64, head_bits as u64),
             tail,
         }
     }
@@ -71,7 +73,6 @@ impl Key {
         bytes
     }
 
-    /// Overwrites `bytes` with this key.
     pub(super) fn copy_to(&self, bytes: &mut Vec<u8>) {
         let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
         let (head_len, tail) = self.rest();
@@ -84,10 +85,10 @@ impl Key {
     /// Returns how many bytes of `head` are in use, and the bytes after it.
     fn rest(&self) -> (usize, &[u8]) {
         match &self.tail {
-            Tail::Short { len, bytes } => (
-                HEAD_LEN.min((*len).into()),
-                &bytes[..usize::from(*len).saturating_sub(HEAD_LEN)],
-            ),
+            Tail::Short { len, bytes } => {
+                let len = usize::from(*len);
+                (HEAD_LEN.min(len), &bytes[..len.saturating_sub(HEAD_LEN)])
+            }
             Tail::Long(bytes) => (HEAD_LEN, bytes),
         }
     }
@@ -101,15 +102,15 @@ impl Key {
 impl Ord for Key {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        let number = |key: &Self| u128::from(key.head.0) << 64 | u128::from(key.head.1);
-        if number(self) > number(other) {
+        let head_bits = |key: &Self| u128::from(key.head.0) << 64 | u128::from(key.head.1);
+        if head_bits(self) > head_bits(other) {
             Ordering::Greater
         } else if self.head != other.head {
             Ordering::Less
-        } else if let Some(own) = self.tail.as_numbers()
-            && let Some(others) = other.tail.as_numbers()
+        } else if let Some(tail) = self.tail.as_numbers()
+            && let Some(other_tail) = other.tail.as_numbers()
         {
-            own.cmp(&others)
+            tail.cmp(&other_tail)
         } else {
             self.cmp_rest(other)
         }

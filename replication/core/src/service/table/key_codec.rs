@@ -23,24 +23,19 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())
 }
 
-/// Encodes `key` into a reused thread-local buffer, and passes that to `using`.
-pub(super) fn with_key<K: Serialize + ?Sized, R>(
-    key: &K,
-    using: impl FnOnce(&mut Vec<u8>) -> R,
-) -> R {
-    /// Larger buffers are freed instead of reused.
-    const KEPT_MAX: usize = 64 << 10;
+pub(super) fn with_key<K: Serialize + ?Sized, R>(key: &K, f: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+    const REUSED_CAPACITY_MAX: usize = 64 << 10;
     thread_local! {
-        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
     }
 
     let mut buffer = BUFFER.take();
     buffer.clear();
     key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
         .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}"));
-    let result = using(&mut buffer);
+    let result = f(&mut buffer);
 
-    if buffer.capacity() <= KEPT_MAX {
+    if buffer.capacity() <= REUSED_CAPACITY_MAX {
         BUFFER.set(buffer);
     }
     result
@@ -51,17 +46,17 @@ pub(super) fn decode_key<K: Message>(bytes: &[u8]) -> K {
 }
 
 fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
-    let mut from = Reader(memcomparable::Deserializer::new(bytes));
-    let key = K::deserialize(&mut from)?;
-    if from.0.has_remaining() {
+    let mut reader = Reader(memcomparable::Deserializer::new(bytes));
+    let key = K::deserialize(&mut reader)?;
+    if reader.0.has_remaining() {
         Err(Error::TrailingCharacters)
     } else {
         Ok(key)
     }
 }
 
-/// Checks that generated keys sort the same when encoded. The error is phrased to follow the
-/// table's name.
+/// Checks that encoding preserves the order of generated keys. The caller prefixes the error with
+/// the table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = generate::<K>(schema);
     if keys.is_empty() {
@@ -83,9 +78,12 @@ pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), Strin
     ))
 }
 
+/// Describes the first key that doesn't round-trip, or whose encoding sorts differently from its
+/// `Ord`. Each key comes with a description for that message.
 fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
     keys.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let mut last: Option<(&K, &str, Vec<u8>)> = None;
+
+    let mut previous: Option<(&K, &str, Vec<u8>)> = None;
     for (key, text) in &keys {
         let bytes = match memcomparable::to_vec(key) {
             Ok(bytes) => bytes,
@@ -96,13 +94,13 @@ fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
             Err(_) => continue,
         };
 
-        if !try_decode::<K>(&bytes).is_ok_and(|read| read == *key) {
+        if !try_decode::<K>(&bytes).is_ok_and(|decoded| decoded == *key) {
             return Some(format!(
                 "the key ({text}) changes when it is written and read back"
             ));
         }
 
-        if let Some((before, before_text, before_bytes)) = last
+        if let Some((before, before_text, before_bytes)) = previous
             && before.cmp(key) != before_bytes.cmp(&bytes)
         {
             let relation = if before < key {
@@ -114,7 +112,7 @@ fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
                 "({before_text}) is {relation} ({text}) by its `Ord`, but not in its stored form"
             ));
         }
-        last = Some((key, text, bytes));
+        previous = Some((key, text, bytes));
     }
     None
 }
@@ -253,7 +251,6 @@ impl<'de> VariantAccess<'de> for &mut Reader<'de> {
     }
 }
 
-/// Access to a tuple or list within a key.
 struct Items<'a, 'de> {
     from: &'a mut Reader<'de>,
     /// `None` for a list, where a flag precedes each item.

@@ -1,8 +1,8 @@
 //! Stores a table as layers of in-memory changes on top of an optional file.
 //!
-//! Copies share their layers with the table, and shared layers are immutable, so the next write
-//! starts a new one. Once the copy is dropped, each write merges a few changes downwards. A
-//! checkpoint also takes a copy, and then replaces the shared layers with the file.
+//! A copy of a table shares its layers. Shared layers are immutable, so the next write starts a new
+//! layer on top. Once the copy is dropped, each write merges a few changes downwards. A checkpoint
+//! takes such a copy, writes it to the file, and then drops the layers that it wrote.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,7 +31,6 @@ const COPIED_CHANGES_MAX: usize = 128;
 /// Bytes of memory per change, on top of its key and value.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// Limits the gaps found by views that the table hasn't confirmed yet.
 const REPORTED_GAPS_MAX: usize = 16;
 
 /// Receives each key of a scan, with `None` for a tombstone.
@@ -40,14 +39,13 @@ type KeyCallback<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 /// Changes by key, with `None` for a tombstone.
 type Layer = BTreeMap<Key, Option<Value>>;
 
-/// Caches the row's hash, so that the next write to this key needn't rehash the old row.
+/// A value with its row's hash, so that the next write to the key needn't rehash the old row.
 #[derive(Clone)]
 struct Value {
     bytes: SmallBytes,
     hash: u64,
 }
 
-/// The count, size and combined hash of a table's rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Totals {
     pub(crate) len: u64,
@@ -73,7 +71,6 @@ impl Totals {
     }
 }
 
-/// The contents of one table. See the [module docs](self).
 #[derive(Default)]
 pub(crate) struct Layers {
     /// Oldest first.
@@ -88,7 +85,6 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// Creates a table that is entirely on disk.
     pub(crate) fn stored(base: Base, totals: Totals) -> Self {
         Self {
             base: Some(base),
@@ -116,34 +112,39 @@ impl Layers {
         }
     }
 
-    pub(super) fn prefetch(&self, bytes: &[u8]) {
-        let key = Key::new(bytes);
+    pub(super) fn prefetch(&self, key_bytes: &[u8]) {
+        let key = Key::new(key_bytes);
         if let Some(base) = &self.base
             && self.layers.iter().all(|layer| !layer.contains_key(&key))
         {
-            base.prefetch(bytes);
+            base.prefetch(key_bytes);
         }
     }
 
-    /// Sets the key `bytes` to `value`, or deletes it. Passes any old value to `on_old` first.
+    /// Sets a key to `value`, or deletes it, and updates the totals. Passes any old value to
+    /// `on_old` first.
     #[inline(always)]
     pub(super) fn change(
         &mut self,
-        bytes: &[u8],
+        key_bytes: &[u8],
         value: Option<&[u8]>,
         mut on_old: impl FnMut(&SmallBytes),
     ) {
         if let Some(gaps) = self.gaps.get_mut().unwrap_or_else(PoisonError::into_inner)
             && value.is_some()
         {
-            fill_gap(gaps, bytes);
+            fill_gap(gaps, key_bytes);
         }
 
-        let key = Key::new(bytes);
-        let at = self.writable();
-        let (lower, own) = self.layers.split_at_mut(at);
-        let (layer, upper) = own.split_first_mut().expect("there is a writable layer");
-        let above = if upper.is_empty() {
+        // Layers that haven't been merged down yet would shadow this write, so remove the key from
+        // them.
+        let key = Key::new(key_bytes);
+        let index = self.writable();
+        let (lower, unshared_layers) = self.layers.split_at_mut(index);
+        let (layer, upper) = unshared_layers
+            .split_first_mut()
+            .expect("there is a writable layer");
+        let upper_change = if upper.is_empty() {
             None
         } else {
             take_newest(upper, &key)
@@ -151,25 +152,26 @@ impl Layers {
 
         let len = value.map_or(0, <[u8]>::len);
         let hash = match value {
-            Some(value) => self.totals.add(bytes, value),
+            Some(value) => self.totals.add(key_bytes, value),
             None => 0,
         };
-        let new = || {
+        let new_change = || {
             value.map(|value| Value {
                 bytes: SmallBytes::new(value),
                 hash,
             })
         };
-        let mut replace = |here: Option<&Value>| {
-            if let Some(old) = above.as_ref().map_or(here, Option::as_ref) {
+        // The old row is the one from the upper layers, if they had a change, or else `fallback`.
+        let mut retire_old_row = |fallback: Option<&Value>| {
+            if let Some(old) = upper_change.as_ref().map_or(fallback, Option::as_ref) {
                 on_old(&old.bytes);
-                self.totals.remove(bytes, old);
+                self.totals.remove(key_bytes, old);
             }
         };
 
         match unshared(layer).entry(key) {
             Entry::Occupied(mut entry) => {
-                replace(entry.get().as_ref());
+                retire_old_row(entry.get().as_ref());
                 let old_len = entry.get().as_ref().map_or(0, |old| old.bytes.len());
                 scope::count_growth(len.saturating_sub(old_len));
 
@@ -178,33 +180,34 @@ impl Layers {
                         old.bytes.overwrite(value);
                         old.hash = hash;
                     }
+                    // A deletion needs no tombstone if there is no row beneath it.
                     (_, None)
                         if !guard!(
                             "deletion-uncovers-older-row",
-                            has_row(lower, self.base.as_ref(), bytes)
+                            has_row(lower, self.base.as_ref(), key_bytes)
                         ) =>
                     {
                         _ = entry.remove()
                     }
-                    (change, _) => *change = new(),
+                    (change, _) => *change = new_change(),
                 }
             }
             Entry::Vacant(entry) => {
-                let in_layer = find(lower, entry.key());
-                let stored = match &self.base {
-                    Some(base) if in_layer.is_none() => base.get(bytes),
+                let lower_change = find(lower, entry.key());
+                let on_disk = match &self.base {
+                    Some(base) if lower_change.is_none() => base.get(key_bytes),
                     _ => None,
                 };
-                let stored = stored.map(|old| Value {
-                    hash: pair_hash(bytes, &old),
+                let on_disk = on_disk.map(|old| Value {
+                    hash: pair_hash(key_bytes, &old),
                     bytes: SmallBytes::Long(old),
                 });
-                let below = in_layer.unwrap_or(stored.as_ref());
+                let lower_row = lower_change.unwrap_or(on_disk.as_ref());
 
-                replace(below);
-                if value.is_some() || below.is_some() {
-                    scope::count_growth(bytes.len() + len + CHANGE_OVERHEAD);
-                    entry.insert(new());
+                retire_old_row(lower_row);
+                if value.is_some() || lower_row.is_some() {
+                    scope::count_growth(key_bytes.len() + len + CHANGE_OVERHEAD);
+                    entry.insert(new_change());
                 }
             }
         }
@@ -224,41 +227,45 @@ impl Layers {
     /// merges a few changes into the writable one.
     #[inline(never)]
     fn merge(&mut self) -> usize {
-        let at = self
+        let highest_shared = self
             .layers
             .iter()
-            .rposition(|layer| Arc::strong_count(layer) > 1)
-            .map_or(0, |shared| shared + 1);
-        let is_bottom = at == 0 && self.base.is_none();
+            .rposition(|layer| Arc::strong_count(layer) > 1);
+        let index = highest_shared.map_or(0, |shared| shared + 1);
+        let is_bottom = index == 0 && self.base.is_none();
 
-        match &mut self.layers[at..] {
+        match &mut self.layers[index..] {
             [] => self.layers.push(Arc::default()),
             [_] => {}
-            [layer, next, ..] => {
+            [layer, upper, ..] => {
                 let layer = unshared(layer);
-                let next = unshared(next);
-                for (key, value) in std::iter::from_fn(|| next.pop_first()).take(MERGES_PER_CHANGE)
-                {
+                let upper = unshared(upper);
+                for _ in 0..MERGES_PER_CHANGE {
+                    let Some((key, value)) = upper.pop_first() else {
+                        break;
+                    };
+                    // A tombstone in the bottom layer has nothing to hide.
                     if is_bottom && value.is_none() {
                         layer.remove(&key);
                     } else {
                         layer.insert(key, value);
                     }
                 }
-                if next.is_empty() {
-                    self.layers.remove(at + 1);
+
+                if upper.is_empty() {
+                    self.layers.remove(index + 1);
                 }
             }
         }
-        at
+        index
     }
 
-    /// Returns up to `rows_max` rows from the start of a range, and at least one unless it is
-    /// empty.
+    /// Reads up to `rows_max` rows from the start of a range, and at least one if there is any.
+    /// Remembers a run of tombstones before the first row as a gap.
     pub(super) fn page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
         let mut page = Page::new(rows_max);
-        let known = self.gaps().clone();
-        match known {
+        let known_gaps = self.gaps().clone();
+        match known_gaps {
             Some(gaps) => self.fill_page_around(&gaps, scan, &mut page),
             None => _ = self.visit(scan, &mut |key, value| page.visit(key, value)),
         }
@@ -273,58 +280,61 @@ impl Layers {
         page
     }
 
-    /// Fills `page`, skipping the `gaps` before its first row.
     fn fill_page_around(&self, gaps: &Gaps, scan: Scan<'_>, page: &mut Page) {
-        let mut rest = Span::of(scan);
-        let mut jump = gaps.at_start_of(&rest, scan.is_reversed);
+        let mut remaining = Span::of(scan);
+        let mut gap_to_skip = gaps.at_start_of(&remaining, scan.is_reversed);
         loop {
-            if let Some(gap) = jump.take() {
-                rest = rest.after(gap, scan.is_reversed);
+            if let Some(gap) = gap_to_skip.take() {
+                remaining = remaining.after(gap, scan.is_reversed);
             }
-            if rest.is_empty() {
+            if remaining.is_empty() {
                 return;
             }
 
-            _ = self.visit(rest.scan(scan.is_reversed), &mut |key, value| {
+            _ = self.visit(remaining.scan(scan.is_reversed), &mut |key, value| {
                 page.visit(key, value)?;
                 if page.should_jump() {
-                    jump = gaps.containing(key);
+                    gap_to_skip = gaps.containing(key);
                 }
-                if jump.is_some() {
+                if gap_to_skip.is_some() {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
                 }
             });
-            if jump.is_none() {
+            if gap_to_skip.is_none() {
                 return;
             }
         }
     }
 
-    /// Merges the file with the in-memory layers, passing each key to `each` until it breaks.
-    fn visit(&self, scan: Scan<'_>, each: &mut KeyCallback<'_>) -> ControlFlow<()> {
+    /// Passes each key in the range to `callback` until it breaks, merging the file with the
+    /// in-memory layers.
+    fn visit(&self, scan: Scan<'_>, callback: &mut KeyCallback<'_>) -> ControlFlow<()> {
         let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
         let mut visit_change =
-            |each: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
+            |callback: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
                 key.copy_to(&mut buffer);
-                each(&buffer, value.as_ref().map(|value| &value.bytes[..]))
+                callback(&buffer, value.as_ref().map(|value| &value.bytes[..]))
             };
 
         if let Some(base) = &self.base {
-            let mut visit_stored = |bytes: &[u8], value: Option<&[u8]>| {
-                let stored = Key::new(bytes);
+            // Visit the changes that precede a stored row, and then the row or the change that
+            // overrides it.
+            let mut visit_stored = |key_bytes: &[u8], value: Option<&[u8]>| {
+                let stored_key = Key::new(key_bytes);
                 while let Some(change) =
-                    changes.next_if(|(key, _)| scan.order(*key, &stored).is_lt())
+                    changes.next_if(|(key, _)| scan.order(*key, &stored_key).is_lt())
                 {
-                    visit_change(each, change)?;
+                    visit_change(callback, change)?;
                 }
-                match changes.next_if(|(key, _)| **key == stored) {
-                    Some(change) => visit_change(each, change),
-                    None => each(bytes, value),
+                match changes.next_if(|(key, _)| **key == stored_key) {
+                    Some(change) => visit_change(callback, change),
+                    None => callback(key_bytes, value),
                 }
             };
+
             let mut flow = ControlFlow::Continue(());
             base.scan(scan, &mut |key, value| {
                 flow = visit_stored(key, value);
@@ -332,7 +342,8 @@ impl Layers {
             });
             flow?;
         }
-        changes.try_for_each(|change| visit_change(each, change))
+
+        changes.try_for_each(|change| visit_change(callback, change))
     }
 
     /// Iterates over the latest in-memory change to each key in the range.
@@ -343,13 +354,16 @@ impl Layers {
                 .iter()
                 .map(|layer| scan.direct(layer.range(keys.clone())).peekable()),
         );
+
         std::iter::from_fn(move || {
             let heads = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0));
-            let next = heads.min_by(|one, other| scan.order(one, other))?;
-            let matching = layers
+            let next_key = heads.min_by(|one, other| scan.order(one, other))?;
+
+            // Advance every layer that has this key. The last of them is the newest.
+            let changes = layers
                 .iter_mut()
-                .filter_map(|layer| layer.next_if(|(key, _)| *key == next));
-            matching.last()
+                .filter_map(|layer| layer.next_if(|(key, _)| *key == next_key));
+            changes.last()
         })
     }
 
@@ -360,7 +374,8 @@ impl Layers {
     /// Returns a [copy](Self::copy) for a slow read, which reports the gaps it finds back to this
     /// table.
     pub(super) fn view(&self) -> Self {
-        // Rows may have been inserted since, so rescan the gaps to confirm them.
+        // Rows may have been inserted into the gaps that earlier views reported, so rescan them.
+        // This records the parts that are still empty.
         let reported = std::mem::take(&mut *lock(&self.reported));
         for gap in reported {
             self.page(gap.scan(false), 1);
@@ -403,7 +418,7 @@ impl Layers {
         }
     }
 
-    /// For test loads of a snapshot, which keep only some of the rows.
+    /// Overrides the totals after a test load of a snapshot, which keeps only some of the rows.
     pub(crate) fn set_totals(&mut self, totals: Totals) {
         self.totals = totals;
     }
@@ -430,7 +445,7 @@ impl Layers {
         })
     }
 
-    /// Replaces the layers shared with `saved` by `base`, which now stores its contents.
+    /// Drops the layers shared with the copy `saved`, after a checkpoint has written it to `base`.
     pub(crate) fn rebase(&mut self, saved: &Self, base: Base) {
         let is_saved =
             |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));

@@ -1,17 +1,17 @@
 //! Tracks the row layouts that a table accumulates across service versions.
 //!
 //! Rows carry no version tag. Instead, a table has one [`ByteTable`] per layout, and each key is in
-//! exactly one of them. A version that adds fields starts a new one, and `put` moves rows there.
-//! The older ones keep their bytes, and a *catalog* stores the [`Mapping`] from each to the active
-//! layout, including defaults. See docs/internals/protocol/snapshots.md#tables.
+//! exactly one of them. A version that adds fields starts a new `ByteTable`, to which `put` moves
+//! rows. The earlier ones keep their bytes, and a *catalog* stores the [`Mapping`] from each to the
+//! active layout. See docs/internals/protocol/snapshots.md#tables.
 //!
 //! # Invariants
 //! 1. Only `put` encodes rows, always in the active version's layout.
 //! 2. The catalog changes only at the entry that changes the version, and identically in all
 //!    binaries.
 //!
-//! Any call may create a table, and serde can't pass arguments down, so the layouts of an older
-//! active version are thread-local. Each table keeps the one it found there.
+//! The layouts of an older active version are thread-local, because any call may create a table and
+//! serde can't pass arguments down. Each table remembers the layout that it found there.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -61,7 +61,8 @@ impl TableType {
         }
     }
 
-    /// Checks that a table can store these types. The error is phrased to follow the table's name.
+    /// Checks that a table can store these types. The caller prefixes the error with the table's
+    /// name.
     pub(crate) fn check(&self) -> Result<(), String> {
         let schemas = self
             .schemas()
@@ -69,7 +70,7 @@ impl TableType {
         (self.check_order)(&schemas[0])
     }
 
-    /// Rewrites the first `ROWS_CHECKED` rows, to test new fields on real data. Generated rows
+    /// Re-encodes the first `ROWS_CHECKED` rows, to test new fields on real data. Generated rows
     /// aren't enough, because a type that validates its input may reject them all.
     fn rewrite_first(
         &self,
@@ -77,18 +78,18 @@ impl TableType {
         mappings: [&Mapping; 2],
     ) -> Result<Vec<Vec<u8>>, String> {
         let rewrite = |row: &[u8]| {
-            let written = (self.rewrite)(row, mappings).map_err(|why| {
+            let rewritten = (self.rewrite)(row, mappings).map_err(|why| {
                 format!(
                     "cannot be read: {why}. A new field needs `#[serde(default)]`, even if it is \
                      an `Option` with `#[serde(with)]`"
                 )
             })?;
-            if (self.rewrite)(row, mappings).as_ref() != Ok(&written) {
+            if (self.rewrite)(row, mappings).as_ref() != Ok(&rewritten) {
                 let why = "changes each time it is read. Defaults must be constant, and rows must \
                                        not contain a `HashMap`";
                 return Err(why.to_owned());
             }
-            Ok(written)
+            Ok(rewritten)
         };
 
         // Tables nested in a row are encoded as plain maps.
@@ -102,7 +103,6 @@ impl TableType {
             .map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
-    /// Returns the key and row schemas.
     fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
         static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
         if let Some(schemas) = lock(&TRACED).get(&self.id) {
@@ -146,8 +146,11 @@ impl Change {
         let Self { before, after, .. } = self;
         let mut defaults = self.defaults.clone();
         for (rows, mapping) in &*stored {
-            let to_own = mapping.then(&before.rows);
-            for row in before.table.rewrite_first(rows, [&to_own, &after.rows])? {
+            let stored_to_own = mapping.then(&before.rows);
+            for row in before
+                .table
+                .rewrite_first(rows, [&stored_to_own, &after.rows])?
+            {
                 defaults.add(&after.row_schema, &row);
             }
         }
@@ -175,7 +178,6 @@ thread_local! {
     static ACTIVE: RefCell<Option<Arc<ActiveLayouts>>> = const { RefCell::new(None) };
 }
 
-/// Restores the thread's previous [`ActiveLayouts`] on drop.
 pub(crate) struct Entered(Option<Arc<ActiveLayouts>>);
 
 impl Drop for Entered {
@@ -185,14 +187,14 @@ impl Drop for Entered {
 }
 
 impl ActiveLayouts {
-    /// Derives the layouts from the active version's state schema `old`, and its `mapping` to our
-    /// `own`.
+    /// Derives the layouts from the active version's state schema `old`, and its `mapping` to this
+    /// binary's schema `own`.
     pub(crate) fn new(
         [old, own]: [&Schema; 2],
         mapping: &Mapping,
         tables: &[(ShapeId, TableType)],
     ) -> Self {
-        let layout = |&(id, table): &(ShapeId, TableType)| {
+        let layout_of = |&(id, table): &(ShapeId, TableType)| {
             let [key_schema, row_schema] = old.pair_of(mapping.old_table(id)?)?;
             let schemas = table.schemas().ok()?;
             let keys = compare(&key_schema, &schemas[0], Rules::State).expect(COMPATIBLE);
@@ -207,36 +209,35 @@ impl ActiveLayouts {
         };
 
         Self {
-            layouts: tables.iter().filter_map(layout).collect(),
+            layouts: tables.iter().filter_map(layout_of).collect(),
             changes: None,
         }
     }
 
-    /// Whether any table's layout differs from ours.
     pub(crate) fn differs(&self) -> bool {
         self.layouts
             .iter()
             .any(|layout| self.find(layout.table.id).is_some())
     }
 
-    /// Returns the layouts of `next`, plus the conversions from these. While the result is entered,
-    /// tables are converted as they are deserialized.
+    /// Returns the layouts of `next`, along with the changes that lead there from `self`. While the
+    /// result is entered, tables are converted as they are deserialized.
     pub(crate) fn change_to(&self, next: &Self) -> Self {
-        let change = |before: &Arc<Layout>| {
+        let change_for = |before: &Arc<Layout>| {
             // Both schemas come from the log, so all binaries write the same catalog.
             let after = next
                 .layouts
                 .iter()
                 .find(|after| after.table.id == before.table.id)?;
-            let change =
+            let mapping =
                 compare(&before.row_schema, &after.row_schema, Rules::State).expect(COMPATIBLE);
-            if !change.has_new_fields() {
+            if !mapping.has_new_fields() {
                 return None;
             }
 
             let schemas = [&before.row_schema, &after.row_schema];
             let to_own = [&before.rows, &after.rows];
-            let defaults = (before.table.defaults)(change, schemas, to_own);
+            let defaults = (before.table.defaults)(mapping, schemas, to_own);
             Some(Change {
                 before: Arc::clone(before),
                 after: Arc::clone(after),
@@ -246,7 +247,7 @@ impl ActiveLayouts {
 
         Self {
             layouts: next.layouts.clone(),
-            changes: Some(self.layouts.iter().filter_map(change).collect()),
+            changes: Some(self.layouts.iter().filter_map(change_for).collect()),
         }
     }
 
@@ -254,7 +255,6 @@ impl ActiveLayouts {
         Entered(ACTIVE.replace(Some(Arc::clone(self))))
     }
 
-    /// Returns the layout of table type `id`, unless it equals ours.
     fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
         self.layouts.iter().find(|layout| {
             layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some()
@@ -262,7 +262,6 @@ impl ActiveLayouts {
     }
 }
 
-/// Whether this thread is in a service call under an older active version.
 #[inline]
 pub(super) fn is_older_active() -> bool {
     ACTIVE.with_borrow(Option::is_some)
@@ -277,12 +276,13 @@ pub(super) struct Layouts {
     earlier: Vec<(ByteTable, Arc<Mapping>)>,
     /// Encoded mappings from each earlier layout to the active one, keyed by index in `earlier`.
     catalog: ByteTable,
-    /// Keys of rows that the active version can't decode, with the reason.
+    /// The keys of *premature* rows, which the active version can't decode, each with the reason.
     premature: ByteTable,
 }
 
 impl Layouts {
-    /// Called for a table's first row. Returns `None` if the active layout equals ours.
+    /// Returns the layouts for a table that is receiving its first row, or `None` if the active
+    /// layout equals ours.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
         let active = ACTIVE.with_borrow(|active| active.as_ref()?.find(table.id).cloned())?;
         Some(Box::new(Self {
@@ -302,41 +302,47 @@ impl Layouts {
             others,
             premature,
         } = parts;
+        let active_layouts = ACTIVE.with_borrow(Option::clone).unwrap_or_default();
+        let active = active_layouts.find(table.id).cloned();
+
+        // The catalog comes first, followed by the rows in each earlier layout.
         let mut others = others.into_iter();
-        let thread = ACTIVE.with_borrow(Option::clone).unwrap_or_default();
-        let active = thread.find(table.id).cloned();
-
         let mut catalog = others.next().unwrap_or_default();
-        let mapping =
-            |at: u32| decode::<Mapping>(&catalog.get(&at.to_be_bytes()).unwrap_or_default());
-        let stored = others.zip(0..).map(|(rows, at)| Ok((rows, mapping(at)?)));
-        let mut stored = stored.collect::<Result<Vec<_>, String>>()?;
+        let mut stored = Vec::new();
+        for (rows, index) in others.zip(0_u32..) {
+            let encoded = catalog.get(&index.to_be_bytes()).unwrap_or_default();
+            stored.push((rows, decode::<Mapping>(&encoded)?));
+        }
 
-        let mut changes = thread.changes.iter().flatten();
+        let mut changes = active_layouts.changes.iter().flatten();
         if let Some(change) = changes.find(|change| change.before.table.id == table.id) {
             stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
             stored.retain(|(rows, _)| !rows.is_empty());
             change.make(&mut stored)?;
+
             catalog = ByteTable::new();
-            for ((_, mapping), at) in stored.iter().zip(0_u32..) {
-                catalog.set(&at.to_be_bytes(), &encode(mapping));
+            for ((_, mapping), index) in stored.iter().zip(0_u32..) {
+                catalog.set(&index.to_be_bytes(), &encode(mapping));
             }
         }
         if active.is_none() && stored.is_empty() {
             return Ok((pairs, None));
         }
 
-        let own = &table.schemas()?[1];
-        let to_own = match &active {
+        // The stored mappings lead to the active layout. Extend them to this binary's row type.
+        let own_schema = &table.schemas()?[1];
+        let active_to_own = match &active {
             Some(layout) => layout.rows.clone(),
-            None => compare(own, own, Rules::State)?,
+            None => compare(own_schema, own_schema, Rules::State)?,
         };
         let earlier = stored
             .into_iter()
-            .map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own))))
+            .map(|(rows, mapping)| (rows, Arc::new(mapping.then(&active_to_own))))
             .collect();
+
+        let is_upgrading = active_layouts.changes.is_some();
         let premature = match premature {
-            Some(keys) if active.is_some() && thread.changes.is_none() => keys,
+            Some(keys) if active.is_some() && !is_upgrading => keys,
             _ => ByteTable::new(),
         };
         let layouts = Self {
@@ -346,6 +352,7 @@ impl Layouts {
             premature,
         };
 
+        // Where this binary has to supply a default, check on real rows that it can.
         let current = layouts.mapping().map(|mapping| (&pairs, mapping));
         for (rows, mapping) in current.into_iter().chain(layouts.earlier()) {
             if mapping.field_without_default().is_some() {
@@ -355,7 +362,6 @@ impl Layouts {
         Ok((pairs, Some(Box::new(layouts))))
     }
 
-    /// Calls [`scope::register`] with `pairs` and the auxiliary tables.
     pub(super) fn register(&self, pairs: &ByteTable) -> Option<u64> {
         let name = self.active.as_ref().map_or("", |layout| &layout.name);
         let premature = if self.premature.is_empty() {
@@ -369,11 +375,7 @@ impl Layouts {
     /// Iterates over the auxiliary tables covered by the state hash: the catalog and the earlier
     /// layouts, if there are any.
     pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
-        let catalog = if self.earlier.is_empty() {
-            None
-        } else {
-            Some(&self.catalog)
-        };
+        let catalog = (!self.earlier.is_empty()).then_some(&self.catalog);
         catalog
             .into_iter()
             .chain(self.earlier.iter().map(|(rows, _)| rows))
@@ -388,7 +390,6 @@ impl Layouts {
             .filter(|rows| rows.has_new_fields())
     }
 
-    /// Iterates over the nonempty earlier layouts.
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
         self.earlier
             .iter()
@@ -396,7 +397,6 @@ impl Layouts {
             .map(|(rows, mapping)| (rows, &**mapping))
     }
 
-    /// See [`ByteTable::read_view`].
     pub(super) fn read_view(&self) -> Option<Self> {
         let earlier = self
             .earlier
@@ -424,9 +424,10 @@ impl Layouts {
         let Some(layout) = &self.active else {
             return encode(row).into();
         };
-        let checked = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
+
+        let compatible = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
             .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
-        checked.unwrap_or_else(|why| {
+        compatible.unwrap_or_else(|why| {
             self.premature.set(encoded_key, why.as_bytes());
             encode_older(row, &layout.rows, NewVariants::Kept, Vec::new())
                 .unwrap_or_else(|why| panic!("a row of a table cannot be encoded: {why}"))
@@ -447,8 +448,8 @@ impl Layouts {
 
     /// Deletes `key` from the earlier layouts, and returns its encoded row and mapping.
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
-        let mut filled = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
-        filled.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
+        let mut nonempty = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
+        nonempty.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
     }
 }
 

@@ -17,7 +17,6 @@ thread_local! {
 pub(crate) struct Meter(Arc<AtomicU64>);
 
 impl Meter {
-    /// Makes this the thread's meter until the guard is dropped.
     #[inline]
     pub(crate) fn enter(&self) -> MeterGuard {
         MeterGuard {
@@ -35,7 +34,7 @@ impl Meter {
 
     #[inline]
     pub(super) fn update(&self, before: u64, after: u64) {
-        // Workers share the counter, so an overwrite of equal size should not contend for it.
+        // Skip no-op updates, because worker threads contend for the counter.
         if before != after {
             self.0
                 .fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
@@ -43,7 +42,6 @@ impl Meter {
     }
 }
 
-/// Restores the thread's previous meter when dropped.
 pub(crate) struct MeterGuard {
     outer: Option<Meter>,
 }

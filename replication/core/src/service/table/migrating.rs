@@ -66,23 +66,25 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
     fn step(&mut self) {
         let start = self.last.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rest = self
+        let mut unconverted = self
             .old
             .select(|rows| rows.between(start.clone(), Bound::Unbounded));
-        let mut pairs = Vec::new();
-        let mut bytes = 0;
-        while pairs.len() < STEP_PAIRS_MAX
-            && bytes < STEP_BYTES_MAX
-            && let Some((key, len, row)) = rest.next_from(false)
-        {
-            bytes += key.len() + len;
-            pairs.push((key, row));
+
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        while batch.len() < STEP_PAIRS_MAX && batch_bytes < STEP_BYTES_MAX {
+            let Some((key, row_len, row)) = unconverted.next_from(false) else {
+                break;
+            };
+            batch_bytes += key.len() + row_len;
+            batch.push((key, row));
         }
 
-        for (key, row) in pairs {
+        for (key, row) in batch {
             self.old.remove(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
-            // A rollback would restore the row but not this field.
+            // Inside a transaction, leave `last` alone: a rollback would restore the row but not
+            // this field, and the row would be skipped.
             if !guard!("migration-step-in-transaction", undo::is_recording()) {
                 self.last = Some(key.into());
             }

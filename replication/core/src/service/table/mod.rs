@@ -7,17 +7,6 @@
 //!
 //! Tables live in `service` because the two depend on each other: a state's schema lists its
 //! tables, and each table has a row schema.
-//!
-//! | Module | Purpose |
-//! |---|---|
-//! | `typed`, `migrating`, `bytewise`, `range` | The public API |
-//! | `key_codec`, `layout` | Encoding of keys, and of each version's rows |
-//! | `undo` | Transaction rollback |
-//! | `layers`, `key`, `file` | In-memory changes on top of the file |
-//! | `page`, `gaps` | Range scans that skip tombstones |
-//! | `scope` | Finding tables during (de)serialization |
-//! | `meter` | Quota accounting |
-//! | `engine` | Storage engine traits |
 
 pub(crate) mod bytewise;
 mod engine;
@@ -49,5 +38,4 @@ pub use scope::{Summary, copy_state};
 pub use typed::Table;
 pub(crate) use undo::UndoLog;
 
-/// Identifies tables in a schema.
 pub(crate) const TYPE_NAME: &str = "hovercraft::Table";

@@ -2,8 +2,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-/// Consecutive tombstones that justify a [gap](super::gaps). Skipping one takes a seek, which costs
-/// about as much as visiting this many.
+/// The number of consecutive tombstones that justifies a [gap](super::gaps). Skipping a gap takes a
+/// seek, which costs about as much as visiting this many.
 const GAP_ROWS_MIN: usize = 16;
 
 /// Ends a page early at this many bytes per requested row, to avoid reading large rows ahead.
@@ -20,9 +20,7 @@ pub(super) struct Page {
     bytes: usize,
     /// Whether the range may have more rows.
     is_cut: bool,
-    /// Tombstones since the last row.
     deleted: usize,
-    /// Tombstones before the first row.
     skipped: usize,
     last_skipped: Vec<u8>,
 }
@@ -68,7 +66,6 @@ impl Page {
         }
     }
 
-    /// Whether we've just passed enough tombstones to look for a known gap.
     pub(super) fn should_jump(&self) -> bool {
         self.rows.is_empty() && self.skipped.is_multiple_of(GAP_ROWS_MIN)
     }
@@ -81,7 +78,6 @@ impl Page {
         Some(&self.last_skipped)
     }
 
-    /// Returns the key to resume after, or `None` if the range is exhausted.
     pub(super) fn last_key(&self) -> Option<&[u8]> {
         if !self.is_cut {
             return None;

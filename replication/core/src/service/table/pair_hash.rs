@@ -3,8 +3,10 @@
 //! This is handwritten because every replica runs it on every write. A library hasher buffers input
 //! between calls, which takes 50% more instructions for a small row.
 
-/// Replicas compare this hash and backups store it, so it must never change.
+/// Hashes the concatenation of `key` and `value`. Replicas compare this hash and backups store it,
+/// so it must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
+    // SipHash's initialization constants, with the second half of its key set to zero.
     let k0 = key.len() as u64;
     let mut state = [
         k0 ^ 0x736f_6d65_7073_6575,
@@ -12,32 +14,32 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
         k0 ^ 0x6c79_6765_6e65_7261,
         0x7465_6462_7974_6573,
     ];
-    let mut last = ((key.len() + value.len()) as u64) << 56;
+    // The last word holds the total length in its top byte, and any leftover input below.
+    let mut last_word = ((key.len() + value.len()) as u64) << 56;
 
-    let end = absorb_words(&mut state, key);
+    let key_tail = absorb_words(&mut state, key);
     let mut value = value;
-    if !end.is_empty() {
+    if !key_tail.is_empty() {
         // Fill up the key's last word from the value.
-        let (front, rest) = value.split_at(value.len().min(8 - end.len()));
+        let (value_head, rest) = value.split_at(value.len().min(8 - key_tail.len()));
         value = rest;
-        let word = word_of(end) | word_of(front) << (8 * end.len());
-        if end.len() + front.len() == 8 {
+        let word = word_of(key_tail) | word_of(value_head) << (8 * key_tail.len());
+        if key_tail.len() + value_head.len() == 8 {
             absorb(&mut state, word)
         } else {
-            last |= word
+            last_word |= word
         }
     }
-    last |= word_of(absorb_words(&mut state, value));
+    last_word |= word_of(absorb_words(&mut state, value));
 
-    absorb(&mut state, last);
+    absorb(&mut state, last_word);
     state[2] ^= 0xff;
     for _ in 0..3 {
         round(&mut state);
     }
-    state.into_iter().fold(0, |all, one| all ^ one)
+    state.into_iter().fold(0, |hash, word| hash ^ word)
 }
 
-/// Absorbs all whole 8-byte words, and returns the remainder.
 #[inline(always)]
 fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
     let (words, rest) = bytes.as_chunks();

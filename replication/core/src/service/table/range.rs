@@ -51,7 +51,6 @@ pub struct Range<'a, K, V> {
     key: PhantomData<fn() -> K>,
 }
 
-/// The rows stored in one layout, and how to decode them.
 pub(super) struct Source<'a, V> {
     pairs: Pairs<'a>,
     mapping: Option<&'a Mapping>,
@@ -112,15 +111,13 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         let source = if self.others.is_empty() {
             &mut self.first
         } else {
+            // Take from the source whose next key comes first in this direction.
             let heads = self
                 .sources()
                 .filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
-            let (_, source) = heads.reduce(|one, other| {
-                if (one.0 < other.0) == is_reversed {
-                    other
-                } else {
-                    one
-                }
+            let (_, source) = heads.reduce(|best, other| {
+                let is_other_first = (best.0 < other.0) == is_reversed;
+                if is_other_first { other } else { best }
             })?;
             source
         };

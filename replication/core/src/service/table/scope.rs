@@ -1,8 +1,8 @@
 //! Lets the applier find a service's tables, which may be anywhere in its state.
 //!
-//! Only serde can find them all. Within [`collect`], a table adds itself to a list and serializes
-//! as its index; within [`provide`], it is deserialized from such a list. Everywhere else it is a
-//! plain map, as tools and tests expect.
+//! Only serde can find all of them. Within [`collect`], a table adds itself to a list and
+//! serializes as its index. Within [`provide`], it is deserialized from such a list. Everywhere
+//! else it is a plain map, as tools and tests expect.
 //!
 //! The list is thread-local because serde can't pass arguments down to a field.
 
@@ -51,20 +51,20 @@ impl Drop for Outer {
     }
 }
 
-/// Runs `write`, and returns its result with handles to the tables that it serialized.
-pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
-    let _outer = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
-    let written = write();
+/// Runs `serialize`, and returns its result with handles to the tables that it serialized.
+pub(crate) fn collect<R>(serialize: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
+    let _guard = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
+    let result = serialize();
     let Scope::Collecting(tables) = SCOPE.take() else {
         unreachable!("an inner scope restores this one")
     };
-    (written, tables)
+    (result, tables)
 }
 
-/// Runs `write`, and summarizes the tables that it serialized. Returns `None` if it fails.
-pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
-    let _outer = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
-    write().ok()?;
+/// Runs `serialize`, and summarizes the tables that it serialized. Returns `None` if it fails.
+pub(crate) fn inspect<T, E>(serialize: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
+    let _guard = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
+    serialize().ok()?;
     let Scope::Inspecting(summary) = SCOPE.take() else {
         unreachable!("an inner scope restores this one")
     };
@@ -83,16 +83,16 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
     provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
-/// Runs `read` on a state serialized within [`collect`], supplying its `tables`. If there are none,
-/// tables are read as plain maps.
-pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
+/// Runs `deserialize` on a state that was serialized within [`collect`], supplying its `tables`. If
+/// there are none, tables are read as plain maps.
+pub(crate) fn provide<R>(tables: Vec<ByteTable>, deserialize: impl FnOnce() -> R) -> R {
     let scope = if tables.is_empty() {
         Scope::None
     } else {
         Scope::Providing(tables.into_iter().map(Some).collect())
     };
-    let _outer = Outer(SCOPE.replace(scope));
-    read()
+    let _guard = Outer(SCOPE.replace(scope));
+    deserialize()
 }
 
 /// Returns the total bytes that this thread has added to tables' in-memory layers. Sample it around
@@ -116,11 +116,15 @@ pub(super) struct Parts {
     pub(super) premature: Option<ByteTable>,
 }
 
+// A registered table's number holds the index of `pairs` in its low 32 bits, then a flag for
+// `premature`, and then the length of `others`.
+const PREMATURE_SHIFT: u32 = 32;
+const OTHERS_SHIFT: u32 = 33;
+
 /// Adds a table's [parts](Parts) to the current scope. `premature` includes the table's name.
 ///
-/// Returns the number to serialize in the table's place: the index of `pairs` in the low 32 bits,
-/// then one bit for `premature`, then the length of `others`. The number is 0 within `inspect`, and
-/// `None` outside `collect` and `inspect`.
+/// Returns the number to serialize in the table's place, which is 0 within [`inspect`]. Returns
+/// `None` if the table should be serialized as a map.
 pub(super) fn register(
     pairs: &ByteTable,
     others: &[&ByteTable],
@@ -130,8 +134,8 @@ pub(super) fn register(
     SCOPE.with_borrow_mut(|scope| match scope {
         Scope::Collecting(tables) => {
             let number = tables.len() as u64
-                | u64::from(premature.is_some()) << 32
-                | (others.len() as u64) << 33;
+                | u64::from(premature.is_some()) << PREMATURE_SHIFT
+                | (others.len() as u64) << OTHERS_SHIFT;
             let parts = hashed.chain(premature.map(|(_, keys)| keys));
             tables.extend(parts.map(ByteTable::alias));
             Some(number)
@@ -140,6 +144,7 @@ pub(super) fn register(
             summary.hash = hashed
                 .map(|table| mix(&[table.state_hash()]))
                 .fold(summary.hash, u64::wrapping_add);
+
             if summary.premature.is_none()
                 && let Some((name, keys)) = premature
                 && let Some((_, why)) = keys.iter().next()
@@ -153,19 +158,27 @@ pub(super) fn register(
     })
 }
 
-/// Takes the parts of the table that [`register`] returned `number` for.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else {
             return None;
         };
 
-        let mut tables = tables.iter_mut().skip(number as u32 as usize);
-        let mut next = || tables.next()?.take();
-        let pairs = next()?;
-        let others = (0..number >> 33).map(|_| next()).collect::<Option<_>>()?;
-        let has_premature = number >> 32 & 1 == 1;
-        let premature = if has_premature { Some(next()?) } else { None };
+        let first_index = number as u32 as usize;
+        let others_len = number >> OTHERS_SHIFT;
+        let has_premature = number >> PREMATURE_SHIFT & 1 == 1;
+
+        let mut tables = tables.iter_mut().skip(first_index);
+        let mut take_next = || tables.next()?.take();
+        let pairs = take_next()?;
+        let others = (0..others_len)
+            .map(|_| take_next())
+            .collect::<Option<_>>()?;
+        let premature = if has_premature {
+            Some(take_next()?)
+        } else {
+            None
+        };
         Some(Parts {
             pairs,
             others,
@@ -187,7 +200,6 @@ pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, 
     }
 }
 
-/// A deserialized table.
 pub(super) enum Read<T> {
     Map(T),
     Parts(Parts),
@@ -217,7 +229,6 @@ pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
     error
 }
 
-/// Returns the reason saved by `refuse`, falling back to `error`.
 pub(crate) fn explain(error: impl Into<String>) -> String {
     REFUSAL.take().unwrap_or_else(|| error.into())
 }
@@ -260,7 +271,8 @@ impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
         self,
         deserializer: D,
     ) -> Result<Read<T>, D::Error> {
-        if !SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_))) {
+        let is_providing = SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_)));
+        if !is_providing {
             return deserializer.deserialize_map(self);
         }
         let number = u64::deserialize(deserializer)?;

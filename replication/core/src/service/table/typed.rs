@@ -80,6 +80,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         }
     }
 
+    /// Inserts or replaces a row in the active version's layout, removing it from any earlier
+    /// layout.
     #[inline]
     pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         with_key(key, |buffer| {
@@ -87,6 +89,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
                 self.layouts = Layouts::of_new(TableType::of::<K, V>());
             }
 
+            // In the common case, all rows have this binary's layout, so reuse the key's buffer.
             let Some(layouts) = &mut self.layouts else {
                 let key_len = buffer.len();
                 encode_append(buffer, row);
@@ -105,20 +108,20 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Checks that a new key round-trips, and that its `Ord` puts it between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
-        let stored = encode_key(key);
+        let encoded_key = encode_key(key);
         let below = self
-            .select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(stored.clone())))
+            .select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(encoded_key.clone())))
             .next_back();
         let above = self
-            .select(|rows| rows.between(Bound::Excluded(stored.clone()), Bound::Unbounded))
+            .select(|rows| rows.between(Bound::Excluded(encoded_key.clone()), Bound::Unbounded))
             .next();
         let is_between = below.is_none_or(|(below, _)| below < *key)
             && above.is_none_or(|(above, _)| *key < above);
 
-        if !is_between || decode_key::<K>(&stored) != *key {
+        if !is_between || decode_key::<K>(&encoded_key) != *key {
             let lower = self
                 .iter()
-                .take_while(|(other, _)| encode_key(other) != stored);
+                .take_while(|(other, _)| encode_key(other) != encoded_key);
             let rank = lower.count() + 1;
             audit::report(Mistake::KeyOrder(format!(
                 "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which \
@@ -138,7 +141,6 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         })
     }
 
-    /// Like [`Self::delete`], but the key and the returned row are encoded.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
         let Some(layouts) = &mut self.layouts else {
@@ -244,14 +246,12 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Some(Self::of(self.pairs.read_view()?, layouts))
     }
 
-    /// Iterates over the byte table of each stored layout.
     #[inline]
     fn parts(&self) -> impl Iterator<Item = &ByteTable> {
         let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());
         std::iter::once(&self.pairs).chain(earlier.map(|(rows, _)| rows))
     }
 
-    /// Returns the mapping needed to decode `pairs`, if any.
     #[inline]
     fn mapping(&self) -> Option<&Mapping> {
         self.layouts.as_deref().and_then(Layouts::mapping)
@@ -349,11 +349,12 @@ impl<K: Message + Ord, V: Message> Serialize for Table<K, V> {
 
 impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let table = TableType::of::<K, V>();
+        let table_type = TableType::of::<K, V>();
         let put = |table: &mut Self, key: K, row: V| table.store(&key, &row);
-        match scope::deserialize(Some(table), put, deserializer)? {
+
+        match scope::deserialize(Some(table_type), put, deserializer)? {
             Read::Map(table) => Ok(table),
-            Read::Parts(parts) => Layouts::restore(table, parts)
+            Read::Parts(parts) => Layouts::restore(table_type, parts)
                 .map(|(pairs, layouts)| Self::of(pairs, layouts))
                 .map_err(scope::refuse),
         }

@@ -17,7 +17,6 @@ struct Change {
     old: Option<SmallBytes>,
 }
 
-/// Capacity retained between transactions.
 const KEPT_MAX: usize = 1024;
 
 /// Records this thread's table changes until dropped. A nested log hands its changes to the
@@ -35,29 +34,28 @@ impl UndoLog {
         }
     }
 
-    /// Reverts all changes since [`Self::begin`].
     pub(crate) fn undo(self) {
+        // Don't record the changes that the rollback itself makes.
         IS_RECORDING.set(false);
-        let pop = |log: &mut Vec<Change>| {
+
+        while let Some(mut change) = self.pop_change() {
+            guard!("rollback-of-changed-row", change.old.is_some());
+            guard!("rollback-of-inserted-row", change.old.is_none());
+            match change.old {
+                Some(old) => change.table.set(&change.key, &old),
+                None => _ = change.table.delete(&change.key),
+            }
+        }
+    }
+
+    fn pop_change(&self) -> Option<Change> {
+        LOG.with_borrow_mut(|log| {
             if log.len() > self.start {
                 log.pop()
             } else {
                 None
             }
-        };
-        while let Some(Change {
-            mut table,
-            key,
-            old,
-        }) = LOG.with_borrow_mut(pop)
-        {
-            guard!("rollback-of-changed-row", old.is_some());
-            guard!("rollback-of-inserted-row", old.is_none());
-            match old {
-                Some(old) => table.set(&key, &old),
-                None => _ = table.delete(&key),
-            }
-        }
+        })
     }
 }
 

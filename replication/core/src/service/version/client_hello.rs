@@ -75,8 +75,8 @@ impl ClientHello {
             return foreign(format!("the client is one of the service `{name}`"));
         }
 
-        let (ours, theirs) = match (&self.messages, active.schemas()) {
-            (Some(ours), Some(theirs)) => (ours, theirs.messages()),
+        let (client_schemas, service_schemas) = match (&self.messages, active.schemas()) {
+            (Some(client), Some(service)) => (client, service.messages()),
             (Some(_), None) if self.name.is_none() => {
                 return foreign(
                     "the client sends values, and the service has an encoding of its own"
@@ -87,8 +87,9 @@ impl ClientHello {
         };
 
         let mut fit = Fit::Covered;
-        for ((role, rules), (ours, theirs)) in MESSAGES.into_iter().zip(ours.iter().zip(theirs)) {
-            match compare(ours, theirs, rules) {
+        let schema_pairs = client_schemas.iter().zip(service_schemas);
+        for ((role, rules), (client, service)) in MESSAGES.into_iter().zip(schema_pairs) {
+            match compare(client, service, rules) {
                 Ok(mapping) if mapping.removed().is_some() => fit = Fit::Ahead,
                 Ok(_) => {}
                 Err(difference) => {

@@ -53,10 +53,8 @@ pub(in crate::service) struct Schemas {
     state: Schema,
 }
 
-/// A service's schemas, and the tables in its state.
 type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
-/// The name and compatibility rules of each kind of message.
 pub(super) const MESSAGES: [(&str, Rules); 3] = [
     ("requests", Rules::Message),
     ("replies", Rules::Message),
@@ -86,7 +84,6 @@ impl Descriptor {
         })
     }
 
-    /// Returns a copy with a different version number.
     #[must_use]
     #[doc(hidden)]
     pub fn with_version(&self, version: u32) -> Self {
@@ -96,7 +93,6 @@ impl Descriptor {
         }
     }
 
-    /// Returns a copy with a different [`format`](Self::format).
     #[doc(hidden)]
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
@@ -143,7 +139,6 @@ impl Descriptor {
         self.partitions
     }
 
-    /// Whether upgrading from version `from` to this one runs a migration.
     pub(super) fn migrates(&self, from: u32) -> bool {
         (1..=self.migrates_from).contains(&from)
     }
@@ -152,7 +147,6 @@ impl Descriptor {
         self.schemas.as_ref()
     }
 
-    /// Returns whether this has schemas, as every [`Service`] does.
     #[doc(hidden)]
     pub fn is_typed(&self) -> bool {
         self.schemas.is_some()
@@ -190,7 +184,6 @@ impl Descriptor {
         ))
     }
 
-    /// Returns a hash of the whole descriptor.
     #[doc(hidden)]
     pub fn fingerprint(&self) -> u64 {
         mix_bytes(&self.emit())
@@ -226,6 +219,8 @@ impl Descriptor {
             return None;
         }
 
+        // The serde fields are followed by the format, unless it is the first, and the engine's
+        // name.
         let (descriptor, rest) = postcard::take_from_bytes(bytes).ok()?;
         let (format, engine) = match rest {
             [FORMAT_FOLLOWS, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
@@ -262,9 +257,9 @@ impl Schemas {
         Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }
 
+    /// Returns the schemas and table types of `S`. They are cached, because a simulation starts
+    /// thousands of nodes and an HTTP server opens a client per session.
     pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
-        // Cached, because a simulation starts thousands of nodes, and an HTTP server opens a client
-        // per session.
         static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> =
             Mutex::new(BTreeMap::new());
 
@@ -279,6 +274,7 @@ impl Schemas {
         fn explain<T>(role: &str, traced: Result<T, String>) -> Result<T, String> {
             traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
         }
+
         let [requests, replies, events] = MESSAGES.map(|(role, _)| role);
         let messages = [
             explain(requests, Schema::of::<S::Request>())?,
@@ -305,7 +301,6 @@ impl Schemas {
         &self.state
     }
 
-    /// Iterates over the message and state schemas, each with its name and rules.
     pub(super) fn all(&self) -> impl Iterator<Item = ((&'static str, Rules), &Schema)> {
         MESSAGES
             .into_iter()

@@ -63,7 +63,6 @@ impl<S: Service> Migration<S> {
         (self.allow_over_quota)(version, request)
     }
 
-    /// Returns the previous service in its initial state.
     pub(in crate::service) fn initial(&self) -> Box<dyn Machine> {
         (self.initial)()
     }

@@ -181,10 +181,10 @@ impl Versions {
     /// For tests: renumbers the binary's own version, keeping only the lower ones.
     #[must_use]
     pub fn with_version(&self, version: u32) -> Self {
-        let previous = &self.contained[..self.contained.len() - 1];
-        let lower = previous
+        let earlier = &self.contained[..self.contained.len() - 1];
+        let lower = earlier
             .iter()
-            .filter(|previous| previous.version() < version);
+            .filter(|descriptor| descriptor.version() < version);
         let own = Arc::new(self.own().with_version(version));
         Self {
             contained: lower.cloned().chain([own]).collect(),
@@ -257,6 +257,7 @@ impl Versions {
             });
         }
 
+        // The oldest version that is at least the active one would execute the log.
         let ours = self.contained.iter().find(|ours| ours.version() >= version);
         let ours = ours.ok_or(Incompatibility::TooOld {
             has: self.version(),
@@ -272,18 +273,20 @@ impl Versions {
         self.check_schemas(active, ours)
     }
 
-    /// Checks that `ours` extends the schemas of `active`, and only under a higher version.
+    /// Checks that `ours` extends the schemas of `active`, and that it has a higher version if it
+    /// adds anything.
     fn check_schemas(&self, active: &Descriptor, ours: &Descriptor) -> Result<(), Incompatibility> {
         let version = active.version();
         let is_same_version = ours.version() == version;
         let (old, new) = match (active.schemas(), ours.schemas()) {
             (Some(old), Some(new)) => (old, new),
             (None, None) => return Ok(()),
+            // A later version may replace a `Service` with a `StateMachine`.
             (Some(_), None) if !is_same_version => return Ok(()),
             _ => return Err(Incompatibility::OtherKind { version }),
         };
 
-        let mut extended = None;
+        let mut first_addition = None;
         for (((role, rules), old), (_, new)) in old.all().zip(new.all()) {
             let incompatible = |difference| Incompatibility::Incompatible {
                 version,
@@ -295,14 +298,14 @@ impl Versions {
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));
             }
-            if extended.is_none()
+            if first_addition.is_none()
                 && let Some(added) = mapping.added()
             {
-                extended = Some((role, format!("{added} is new")));
+                first_addition = Some((role, format!("{added} is new")));
             }
         }
 
-        match extended {
+        match first_addition {
             Some((role, difference)) if is_same_version => Err(Incompatibility::SameVersion {
                 version,
                 role: plural(role),
@@ -314,35 +317,16 @@ impl Versions {
 
     /// Checks that this binary can execute the entry that changes the version from `from` to `to`.
     ///
-    /// It must agree with the binary that introduced `to` on whether the change runs a migration.
+    /// This binary must run a migration at that entry exactly if the binary that introduced `to`
+    /// did.
     ///
     /// # Errors
     /// Returns the first incompatibility.
     pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Incompatibility> {
         self.check(to)?;
 
-        let executor = |version| {
-            self.contained
-                .iter()
-                .position(|ours| ours.version() >= version)
-        };
-        let is_change = (1..to.version()).contains(&from);
-        let moves_later_rows = || {
-            let next = executor(to.version()).filter(|next| Some(*next) != executor(from))?;
-            let [previous, own, to] =
-                [&*self.contained[next - 1], &*self.contained[next], to].map(Descriptor::schemas);
-            Some(shares_extended_rows(
-                previous?.state(),
-                own?.state(),
-                to?.state(),
-            ))
-        };
-        let is_other = || {
-            to.migrates(from) != (executor(from) != executor(to.version()))
-                || moves_later_rows() == Some(true)
-        };
-
-        if is_change && is_other() {
+        let is_upgrade = (1..to.version()).contains(&from);
+        if is_upgrade && self.migrates_differently(from, to) {
             guard!("change-with-other-migration");
             return Err(Incompatibility::Migration {
                 from,
@@ -350,6 +334,40 @@ impl Versions {
             });
         }
         Ok(())
+    }
+
+    /// Whether this binary would upgrade from `from` to `to` differently than the binary that
+    /// introduced `to`.
+    fn migrates_differently(&self, from: u32, to: &Descriptor) -> bool {
+        // This binary runs a migration if it uses different services for the two versions.
+        let service_for = |version| {
+            self.contained
+                .iter()
+                .position(|ours| ours.version() >= version)
+        };
+        let new_service = service_for(to.version());
+        let would_migrate = service_for(from) != new_service;
+        if would_migrate != to.migrates(from) {
+            return true;
+        }
+        if !would_migrate {
+            return false;
+        }
+
+        // Both binaries migrate, but ours may leave a table's rows in a newer layout.
+        let Some(index) = new_service else {
+            return false;
+        };
+        match (
+            self.contained[index - 1].schemas(),
+            self.contained[index].schemas(),
+            to.schemas(),
+        ) {
+            (Some(previous), Some(own), Some(to)) => {
+                shares_extended_rows(previous.state(), own.state(), to.state())
+            }
+            _ => false,
+        }
     }
 
     /// Checks that this binary can execute a log written under the `stored` versions, oldest first.
@@ -394,18 +412,24 @@ impl Versions {
 /// A table carried over by the migration from `previous` to `to` would then have a newer layout
 /// here than on nodes that run version `to`.
 fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
-    let Ok(tables) = compare(to, own, Rules::State) else {
+    let Ok(mapping) = compare(to, own, Rules::State) else {
         return false;
     };
-    own.rows().any(|(id, rows)| {
+
+    own.rows().any(|(id, own_row)| {
         let gains_fields = |from: &Schema| {
-            compare(from, &rows, Rules::State).map(|mapping| mapping.has_new_fields())
+            compare(from, &own_row, Rules::State).map(|mapping| mapping.has_new_fields())
         };
-        let logged = tables.old_table(id).and_then(|table| to.pair_of(table));
-        logged.is_some_and(|[_, before]| gains_fields(&before) == Ok(true))
+        let Some([_, logged_row]) = mapping.old_table(id).and_then(|table| to.pair_of(table))
+        else {
+            return false;
+        };
+
+        let is_extended = gains_fields(&logged_row) == Ok(true);
+        is_extended
             && previous
                 .rows()
-                .any(|(_, shared)| gains_fields(&shared) == Ok(false))
+                .any(|(_, row)| gains_fields(&row) == Ok(false))
     })
 }
 

@@ -23,28 +23,29 @@ pub(super) struct At<'a> {
 }
 
 impl<'a> At<'a> {
-    /// Runs `run` on the slot of `location`, and records the outcome.
+    /// Calls `deserialize` for the slot at `location`, and records whether the type accepted its
+    /// sample.
     pub(super) fn enter<T>(
         tracer: &mut Tracer,
         location: Location<'_>,
-        run: impl FnOnce(At<'_>) -> Traced<T>,
+        deserialize: impl FnOnce(At<'_>) -> Traced<T>,
     ) -> Traced<T> {
         let inner = tracer.begin(location)?;
 
         // A conversion may panic on a sample instead of returning an error.
-        let value = catch_unwind(AssertUnwindSafe(|| {
-            run(At {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            deserialize(At {
                 tracer,
                 location: inner,
             })
         }));
-        if value.is_err() {
+        if outcome.is_err() {
             tracer.record_panic(location.slot);
         }
-        let value = value.unwrap_or(Err(Refused::VALUE));
+        let result = outcome.unwrap_or(Err(Refused::VALUE));
 
-        tracer.finish(location, value.is_ok())?;
-        value
+        tracer.finish(location, result.is_ok())?;
+        result
     }
 
     /// Records a compound type in this slot, and returns access to its parts.
@@ -67,7 +68,7 @@ impl<'a> At<'a> {
     }
 }
 
-macro_rules! primitives {
+macro_rules! deserialize_primitives {
     ($sample:ident; $($method:ident: $primitive:ident, $visit:ident($($value:expr)?);)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
             self.tracer.record(self.location.slot, Content::Primitive(Primitive::$primitive));
@@ -81,7 +82,7 @@ macro_rules! primitives {
 impl<'de> Deserializer<'de> for At<'_> {
     type Error = Refused;
 
-    primitives! { sample;
+    deserialize_primitives! { sample;
         deserialize_unit: Unit, visit_unit();
         deserialize_bool: Bool, visit_bool(sample.number() % 2 == 1);
         deserialize_i8: I8, visit_i8(sample.number() as i8);
@@ -134,7 +135,7 @@ impl<'de> Deserializer<'de> for At<'_> {
         {
             parts.tracer.record_table(parts.id, table);
         }
-        parts.enter(0, |at| visitor.visit_newtype_struct(at))
+        parts.enter(0, |de| visitor.visit_newtype_struct(de))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
@@ -142,7 +143,7 @@ impl<'de> Deserializer<'de> for At<'_> {
         if parts.items() == 0 {
             visitor.visit_none()
         } else {
-            parts.enter(0, |at| visitor.visit_some(at))
+            parts.enter(0, |de| visitor.visit_some(de))
         }
     }
 
@@ -176,7 +177,7 @@ impl<'de> Deserializer<'de> for At<'_> {
         visitor: V,
     ) -> Traced<V::Value> {
         self.parts_of::<V>(Layout::Newtype(name))
-            .enter(0, |at| at.tuple_variant(len, visitor))
+            .enter(0, |de| de.tuple_variant(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -238,6 +239,8 @@ impl Parts<'_> {
         self.on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
+    /// Deserializes the part at `position`, which stays on the route only if it is the route's next
+    /// step.
     fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
         let route = self
@@ -252,8 +255,8 @@ impl Parts<'_> {
         At::enter(self.tracer, location, run)
     }
 
-    /// Returns how many items to put in an option, sequence or map: none, unless we need one to
-    /// reach the target or to vary the value.
+    /// Returns how many items to put in an option, sequence or map. It stays empty unless we need
+    /// an item to reach the target or to vary the value.
     fn items(&mut self) -> usize {
         let sample = self.tracer.sample(self.location);
         let len = if !self.tracer.can_be_filled(self.id) {
@@ -271,19 +274,23 @@ impl Parts<'_> {
         }
     }
 
+    /// Feeds a struct the fields that the current pass needs.
+    ///
+    /// A pass that needs a complete value gets all fields as a sequence. Other passes present
+    /// selected fields by name, and then end.
     fn visit_struct<'de, V: Visitor<'de>>(
         self,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
         let id = self.id;
-        let accepts_names = self.tracer.accepts_names(self.id);
+        let accepts_names = self.tracer.accepts_names(id);
         let goal = self.goal();
         let positions = match goal {
             Some(Goal::Identify(_)) => vec![0],
             Some(Goal::Omit(omitted)) if accepts_names => (0..self.tracer.len(id))
                 .rev()
-                .filter(|at| *at != omitted && !self.tracer.is_hopeless(id, *at))
+                .filter(|position| *position != omitted && !self.tracer.is_hopeless(id, *position))
                 .collect(),
             Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
             _ if accepts_names && self.is_descending() => self.on_route().into_iter().collect(),
@@ -295,34 +302,37 @@ impl Parts<'_> {
             }
         };
 
-        let mut named = NamedFields {
+        let mut named_fields = NamedFields {
             parts: self,
             positions,
         };
-        let value = visitor.visit_map(&mut named);
+        let result = visitor.visit_map(&mut named_fields);
+
+        let tracer = named_fields.parts.tracer;
         if let Some(Goal::Omit(omitted)) = goal {
-            named
-                .parts
-                .tracer
-                .record_omitted(id, omitted, value.as_ref().map(drop));
+            tracer.record_omitted(id, omitted, result.as_ref().map(drop));
         }
-        Err(named.parts.tracer.stop())
+        Err(tracer.stop())
     }
 
-    /// Finds out which field or variant serde's `name`th name refers to, and ends the pass.
-    fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name: usize, seed: K) -> Refused {
+    /// Records which field or variant the name at `name_index` refers to, so that aliases can be
+    /// grouped. Ends the pass.
+    fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name_index: usize, seed: K) -> Refused {
         if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
-            && let Some(text) = names.get(name)
-            && let Ok(key) = seed.deserialize(StrDeserializer::<Refused>::new(text))
+            && let Some(name) = names.get(name_index)
+            && let Ok(key) = seed.deserialize(StrDeserializer::<Refused>::new(name))
         {
-            // Derived implementations map names to a small enum, with one variant for all aliases.
+            // Derived implementations decode a name into a small enum, in which aliases share a
+            // variant. With any other key type, we treat all names as distinct.
+            let is_small_enum = size_of_val(&key) <= 2;
             let mut hasher = siphasher::sip::SipHasher13::new();
-            if size_of_val(&key) <= 2 {
+            if is_small_enum {
                 std::mem::discriminant(&key).hash(&mut hasher)
             } else {
-                name.hash(&mut hasher)
+                name_index.hash(&mut hasher)
             }
-            self.tracer.record_identity(self.id, name, hasher.finish());
+            self.tracer
+                .record_identity(self.id, name_index, hasher.finish());
         }
         self.tracer.stop()
     }
@@ -341,7 +351,7 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
         if self.layout != Layout::Seq {
             self.next += 1;
         }
-        self.enter(position, |at| seed.deserialize(at)).map(Some)
+        self.enter(position, |de| seed.deserialize(de)).map(Some)
     }
 }
 
@@ -353,11 +363,11 @@ impl<'de> MapAccess<'de> for Parts<'_> {
             return Ok(None);
         };
         self.remaining = remaining;
-        self.enter(0, |at| seed.deserialize(at)).map(Some)
+        self.enter(0, |de| seed.deserialize(de)).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
-        self.enter(1, |at| seed.deserialize(at))
+        self.enter(1, |de| seed.deserialize(de))
     }
 
     /// Skips the key if the target is inside the value, because the key type might reject our
@@ -384,10 +394,11 @@ impl<'de> EnumAccess<'de> for Parts<'_> {
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Traced<(V::Value, Self)> {
-        if let Some(Goal::Identify(name)) = self.goal() {
-            return Err(self.identify(name, seed));
+        if let Some(Goal::Identify(name_index)) = self.goal() {
+            return Err(self.identify(name_index, seed));
         }
 
+        // Take the variant that leads to the target, or else the one most likely to be accepted.
         let start = self.tracer.sample(self.location).choice();
         self.next = self
             .on_route()
@@ -408,18 +419,18 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn unit_variant(mut self) -> Traced<()> {
-        self.enter(self.next, |at| {
-            at.tracer.record(at.location.slot, Content::Nothing);
+        self.enter(self.next, |de| {
+            de.tracer.record(de.location.slot, Content::Nothing);
             Ok(())
         })
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Traced<T::Value> {
-        self.enter(self.next, |at| seed.deserialize(at))
+        self.enter(self.next, |de| seed.deserialize(de))
     }
 
     fn tuple_variant<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Traced<V::Value> {
-        self.enter(self.next, |at| at.tuple_variant(len, visitor))
+        self.enter(self.next, |de| de.tuple_variant(len, visitor))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -427,8 +438,8 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
-        self.enter(self.next, |at| {
-            at.parts(Layout::Struct("", fields), None)
+        self.enter(self.next, |de| {
+            de.parts(Layout::Struct("", fields), None)
                 .visit_struct(fields, visitor)
         })
     }
@@ -445,8 +456,8 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
-        if let Some(Goal::Identify(name)) = self.parts.goal() {
-            return Err(self.parts.identify(name, seed));
+        if let Some(Goal::Identify(name_index)) = self.parts.goal() {
+            return Err(self.parts.identify(name_index, seed));
         }
         let Some(position) = self.positions.pop() else {
             return Ok(None);
@@ -462,6 +473,6 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
-        self.parts.enter(self.parts.next, |at| seed.deserialize(at))
+        self.parts.enter(self.parts.next, |de| seed.deserialize(de))
     }
 }

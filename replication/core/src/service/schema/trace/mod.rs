@@ -1,11 +1,11 @@
 //! Discovers the schema of a type by repeatedly deserializing it from synthetic input.
 //!
-//! A type tells its deserializer what it expects next, so each *pass* reveals the types along one
-//! *route* from the root to a part that is still unknown. We enter structs by field name and maps
-//! by their value, so most routes don't need a valid value at all.
+//! A type tells its deserializer what it expects next. Each *pass* follows one *route* from the
+//! root to a part that is still unknown, and records these expectations along the way. Most routes
+//! need no valid values, because we can enter a struct by field name and a map by its value.
 //!
-//! Only tuple elements must be decoded in order, which requires making values for the earlier ones.
-//! If a type rejects a sample, as a UUID rejects a single byte, the next pass tries another.
+//! Tuple elements, however, are decoded in order, so reaching one requires samples for those before
+//! it. If a type rejects a sample, as a UUID rejects a single byte, the next pass tries another.
 //!
 //! The result depends only on the type, so every node finds the same schema.
 
@@ -27,10 +27,10 @@ use tracer::{Goal, Tracer};
 pub(super) use samples::TEXTS;
 pub(super) use tracer::PANICS_MAX;
 
-/// Traces the postcard schema of `T` and its table types, and checks that postcard can round-trip
-/// it. With `checks_tables`, also validates the tables' key and row types.
+/// Traces the postcard schema of `T` and the table types in it, and checks that postcard can
+/// round-trip `T`. With `check_tables`, also validates the tables' key and row types.
 pub(super) fn binary<T: Message>(
-    checks_tables: bool,
+    check_tables: bool,
 ) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
     if let Some((place, rust_type)) = tracer.self_describing() {
@@ -38,7 +38,7 @@ pub(super) fn binary<T: Message>(
     }
 
     let (schema, tables) = tracer.schema();
-    if checks_tables {
+    if check_tables {
         for (id, table) in &tables {
             table
                 .check()
@@ -65,6 +65,7 @@ fn needs_self_describing(place: &str, rust_type: &str) -> String {
     format!("{place} needs a self-describing encoding, which postcard is not. {remedy}")
 }
 
+/// Checks that generated values of `T` can be decoded again after they have been encoded.
 fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
     for (sample, place) in sampled::<T>(tracer) {
         match catch(|| round_trip_fault(&sample)) {
@@ -89,18 +90,20 @@ fn check_round_trips<T: Message>(tracer: &mut Tracer) -> Result<(), String> {
     Ok(())
 }
 
-/// Generates up to two samples that contain each slot of `T`, paired with the slot's name.
+/// Generates values that contain each slot of `T`, along with the slot's name. Each slot is tried
+/// with both empty and non-empty samples.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer
         .routes()
         .into_iter()
         .flat_map(|route| [(route.clone(), true), (route, false)]);
-    passes.filter_map(|((route, place), is_empty)| {
+
+    passes.filter_map(|((route, slot_name), is_empty)| {
         let goal = Goal::Sample { is_empty };
         let sample = tracer.pursue(&route, goal, |tracer, location| {
-            At::enter(tracer, location, |at| T::deserialize(at))
+            At::enter(tracer, location, |de| T::deserialize(de))
         })?;
-        Some((sample, place))
+        Some((sample, slot_name))
     })
 }
 
@@ -111,7 +114,7 @@ pub(super) fn text<T: DeserializeOwned>() -> Schema {
 fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
     let mut tracer = Tracer::new(is_text);
     tracer.explore(&|tracer, location| {
-        At::enter(tracer, location, |at| T::deserialize(at).map(drop))
+        At::enter(tracer, location, |de| T::deserialize(de).map(drop))
     });
     tracer
 }
@@ -120,10 +123,11 @@ fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
 /// may have caused.
 fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
-    let rest = || {
+    let trailing_len = || {
         postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len())
     };
-    match rest() {
+
+    match trailing_len() {
         Ok(0) | Err(SerdeSerCustom | SerdeDeCustom) => None,
         Ok(rest) => Some(format!("{rest} bytes are left over")),
         Err(error) => Some(error.to_string()),

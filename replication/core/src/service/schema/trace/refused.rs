@@ -1,6 +1,6 @@
 use std::fmt;
 
-/// The error that ends a pass. It only keeps the name of a missing field.
+/// The error that ends a pass. Holds the name of the missing field, if that was the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("a sample value was rejected")]
 pub(super) struct Refused(Option<&'static str>);
@@ -8,7 +8,6 @@ pub(super) struct Refused(Option<&'static str>);
 impl Refused {
     pub(super) const VALUE: Self = Self(None);
 
-    /// Returns the field that was reported missing, which therefore has no default.
     pub(super) fn missing(&self) -> Option<&'static str> {
         self.0
     }

@@ -67,9 +67,8 @@ pub(super) const VARIATIONS_MAX: u32 = 200;
 
 /// Determines one sample value.
 ///
-/// Variation 0 gives the simplest values. Odd variations give longer and longer lists, and
-/// increasing numbers for rules like "start before end". Even ones cycle through `TEXTS` and
-/// `NUMBERS`.
+/// Variation 0 gives the simplest values. Odd variations give ever longer lists, and ascending
+/// numbers to satisfy rules like "start before end". Even ones cycle through `TEXTS` and `NUMBERS`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) variation: u32,
@@ -114,10 +113,11 @@ impl Sample {
         self.variation.div_ceil(2) as usize
     }
 
-    /// In the first cycle through `table`, all fields of a pass get the same item. In later cycles
-    /// they differ.
+    /// Picks from `table` for an even variation. All samples of a pass get the same item during the
+    /// first cycle through the table, and different ones afterwards.
     fn pick<T: Copy>(self, table: &[T]) -> T {
-        let turn = self.variation as usize / 2 - 1;
-        table[(turn + turn / table.len() * self.serial as usize) % table.len()]
+        let step = self.variation as usize / 2 - 1;
+        let cycle = step / table.len();
+        table[(step + cycle * self.serial as usize) % table.len()]
     }
 }

@@ -23,7 +23,6 @@ pub(super) type CompoundId = usize;
 
 const ROOT: SlotId = 0;
 
-/// The findings so far, and the state of the current pass.
 pub(super) struct Tracer {
     is_text: bool,
     slots: Vec<Slot>,
@@ -53,7 +52,6 @@ struct Slot {
     entered: u32,
 }
 
-/// The type found in a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Content {
     #[default]
@@ -88,7 +86,6 @@ struct Compound {
     found_in: SlotId,
     /// One per name, and equal for aliases. `None` if the type doesn't accept the name as input.
     identities: Vec<Option<u64>>,
-    /// See [`Field::has_default`].
     has_default: Vec<Option<bool>>,
 }
 
@@ -114,8 +111,8 @@ struct Pass {
     serial: u32,
 }
 
-/// Why a pass was aborted. This isn't part of the error, because a `Deserialize` implementation may
-/// substitute its own.
+/// Why a pass ended early. This is kept out of the error, which a `Deserialize` implementation may
+/// replace with its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     /// The goal was reached, or is unreachable.
@@ -149,24 +146,29 @@ impl Tracer {
         }
     }
 
-    /// Discovers all parts of a type. `run` performs one pass.
-    pub(super) fn explore(&mut self, run: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>) {
-        self.pursue(&[], Goal::Reach, run);
+    /// Discovers all parts of a type. `run_pass` deserializes the type once.
+    pub(super) fn explore(
+        &mut self,
+        run_pass: &dyn Fn(&mut Self, Location<'_>) -> Result<(), Refused>,
+    ) {
+        self.pursue(&[], Goal::Reach, run_pass);
 
+        // Exploring one compound type may append others to the list.
         let mut id = 0;
         while let Some(compound) = self.compounds.get(id) {
             let is_struct = matches!(compound.layout, Layout::Struct(..));
             let route = self.route_to(compound.found_in);
 
-            for name in 0..compound.identities.len() {
-                self.pursue(&route, Goal::Identify(name), run);
+            for name_index in 0..compound.identities.len() {
+                self.pursue(&route, Goal::Identify(name_index), run_pass);
             }
             for position in 0..self.len(id) {
-                self.pursue(&[&route[..], &[position]].concat(), Goal::Reach, run);
+                let route_to_part = [&route[..], &[position]].concat();
+                self.pursue(&route_to_part, Goal::Reach, run_pass);
             }
             if is_struct {
                 for position in 0..self.len(id) {
-                    self.pursue(&route, Goal::Omit(position), run);
+                    self.pursue(&route, Goal::Omit(position), run_pass);
                 }
             }
             id += 1;
@@ -179,7 +181,7 @@ impl Tracer {
         &mut self,
         route: &[usize],
         goal: Goal,
-        run: impl Fn(&mut Self, Location<'_>) -> Result<T, Refused>,
+        run_pass: impl Fn(&mut Self, Location<'_>) -> Result<T, Refused>,
     ) -> Option<T> {
         loop {
             self.pass = Pass {
@@ -191,7 +193,7 @@ impl Tracer {
                 route: Some(route),
                 variation: 0,
             };
-            let value = run(self, root);
+            let value = run_pass(self, root);
 
             // Each retry uses up a variation of some slot, so the loop ends.
             if self.pass.end != Some(End::Retry) {
@@ -200,19 +202,18 @@ impl Tracer {
         }
     }
 
-    /// Enters the slot of `location`. On success, the caller must [`finish`](Self::finish) it.
+    /// Enters the slot at `location`, and returns the location with the variation to use inside it.
+    /// On success, the caller must [`finish`](Self::finish) the slot.
     pub(super) fn begin<'a>(&mut self, location: Location<'a>) -> Result<Location<'a>, Refused> {
         let slot = &self.slots[location.slot];
-        let makes_value = self.makes_value(location);
-        if self.pass.depth >= DEPTH_MAX
-            || self.pass.serial >= VALUES_MAX
-            || (slot.is_hopeless && makes_value)
-        {
+        let needs_value = self.makes_value(location);
+        let is_over_limit = self.pass.depth >= DEPTH_MAX || self.pass.serial >= VALUES_MAX;
+        if is_over_limit || (slot.is_hopeless && needs_value) {
             self.pass.end.get_or_insert(End::Hopeless);
             return Err(Refused::VALUE);
         }
 
-        let variation = if slot.variation > 0 && makes_value {
+        let variation = if slot.variation > 0 && needs_value {
             slot.variation
         } else {
             location.variation
@@ -229,25 +230,28 @@ impl Tracer {
         self.slots[slot].panics += 1;
     }
 
-    /// Leaves the slot of `location`. Fails if the pass cannot continue.
+    /// Leaves the slot at `location`. If its type rejected the sample, prepares the next pass to
+    /// try another. Fails if this pass has ended.
     pub(super) fn finish(
         &mut self,
         location: Location<'_>,
         is_accepted: bool,
     ) -> Result<(), Refused> {
-        // A value forced by the route says nothing about the slot's other values.
-        let is_free = self.makes_value(location) && location.route.is_none_or(<[usize]>::is_empty);
+        // If the route dictated the value, a rejection says nothing about the slot's other values.
+        let can_vary = self.makes_value(location) && location.route.is_none_or(<[usize]>::is_empty);
+        let has_reached_goal =
+            is_accepted && self.pass.goal == Goal::Reach && location.route.is_some();
+
         let slot = &mut self.slots[location.slot];
         self.pass.depth -= 1;
         slot.entered -= 1;
 
         self.pass.end = match self.pass.end {
             Some(end @ (End::Finished | End::Retry)) => Some(end),
-            _ if is_accepted && self.pass.goal == Goal::Reach && location.route.is_some() => {
-                Some(End::Finished)
-            }
+            _ if has_reached_goal => Some(End::Finished),
             _ if is_accepted => None,
-            _ if !is_free => Some(End::Finished),
+            _ if !can_vary => Some(End::Finished),
+            // This slot requires a part that accepts no sample, so later passes must avoid it.
             Some(End::Hopeless) => {
                 slot.is_hopeless = true;
                 Some(End::Retry)
@@ -315,8 +319,8 @@ impl Tracer {
             .all(|slot| !slot.is_hopeless && slot.entered == 0)
     }
 
-    /// Picks a variant that is likely to be accepted and doesn't recurse, preferring the first from
-    /// `start`.
+    /// Picks a variant that is likely to be accepted and doesn't recurse. Among equals, picks the
+    /// first at or after `start`.
     pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
         let len = self.len(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
@@ -324,9 +328,9 @@ impl Tracer {
             slot.is_recursive |= slot.entered > 0;
         }
 
-        let rotated = (0..len).map(|at| (at + start) % len);
-        rotated.min_by_key(|&at| {
-            let slot = &slots[at];
+        let rotated = (0..len).map(|position| (position + start) % len);
+        rotated.min_by_key(|&position| {
+            let slot = &slots[position];
             (slot.is_hopeless, slot.is_recursive, slot.entered)
         })
     }
@@ -335,8 +339,8 @@ impl Tracer {
 impl Tracer {
     /// Records the slot's type, or marks it as varying if an earlier pass found a different one.
     pub(super) fn record(&mut self, slot: SlotId, content: Content) {
-        let known = &mut self.slots[slot].content;
-        *known = if [Content::Unreached, content].contains(known) {
+        let recorded = &mut self.slots[slot].content;
+        *recorded = if [Content::Unreached, content].contains(recorded) {
             content
         } else {
             Content::Varying
@@ -352,6 +356,9 @@ impl Tracer {
         self.tables.insert(id, table);
     }
 
+    /// Records a compound type in `slot` and returns its id, which is reused if the type has been
+    /// seen before.
+    ///
     /// `rust_type` is `None` for the fields of a variant, which occur nowhere else.
     pub(super) fn record_compound(
         &mut self,
@@ -359,12 +366,12 @@ impl Tracer {
         layout: Layout,
         rust_type: Option<&'static str>,
     ) -> CompoundId {
-        let known = match (rust_type, self.slots[slot].content) {
+        let existing = match (rust_type, self.slots[slot].content) {
             (Some(rust_type), _) => self.by_type.get(&(rust_type, layout)).copied(),
             (None, Content::Compound(id)) if self.compounds[id].layout == layout => Some(id),
             (None, _) => None,
         };
-        let id = known.unwrap_or_else(|| self.add_compound(slot, layout));
+        let id = existing.unwrap_or_else(|| self.add_compound(slot, layout));
 
         if let Some(rust_type) = rust_type {
             self.by_type.insert((rust_type, layout), id);
@@ -374,7 +381,7 @@ impl Tracer {
     }
 
     fn add_compound(&mut self, found_in: SlotId, layout: Layout) -> CompoundId {
-        let (len, names) = match layout {
+        let (slot_count, name_count) = match layout {
             Layout::Option | Layout::Seq | Layout::Newtype(_) => (1, 0),
             Layout::Map => (2, 0),
             Layout::Tuple(len) => (len, 0),
@@ -382,7 +389,7 @@ impl Tracer {
         };
 
         let id = self.compounds.len();
-        let slots = self.slots.len()..self.slots.len() + len;
+        let slots = self.slots.len()..self.slots.len() + slot_count;
         self.slots.resize_with(slots.end, || Slot {
             owner: Some(id),
             ..Slot::default()
@@ -391,18 +398,18 @@ impl Tracer {
             layout,
             slots,
             found_in,
-            identities: vec![None; names],
-            has_default: vec![None; names],
+            identities: vec![None; name_count],
+            has_default: vec![None; name_count],
         });
         id
     }
 
-    pub(super) fn record_identity(&mut self, id: CompoundId, name: usize, identity: u64) {
-        self.compounds[id].identities[name] = Some(identity);
+    pub(super) fn record_identity(&mut self, id: CompoundId, name_index: usize, identity: u64) {
+        self.compounds[id].identities[name_index] = Some(identity);
     }
 
-    /// Records the result of omitting the field at `position`. Serde reports the first missing
-    /// field without a default, so all earlier ones have one.
+    /// Records whether the field at `position` has a default, given the `result` of deserializing
+    /// without it.
     pub(super) fn record_omitted(
         &mut self,
         id: CompoundId,
@@ -414,13 +421,15 @@ impl Tracer {
                 .iter()
                 .position(|names| names.contains(&name))
         };
+
+        // Serde reports the first missing field without a default. If that is a later field, this
+        // one has a default; if it's an earlier field, we learn nothing.
         self.compounds[id].has_default[position] = match result {
             Ok(()) => Some(true),
-            Err(refused) => refused
-                .missing()
-                .and_then(position_of)
-                .filter(|at| *at >= position)
-                .map(|at| at > position),
+            Err(refused) => match refused.missing().and_then(position_of) {
+                Some(missing) if missing >= position => Some(missing > position),
+                _ => None,
+            },
         };
     }
 
@@ -439,12 +448,12 @@ impl Tracer {
         let Compound {
             layout, identities, ..
         } = &self.compounds[id];
-        let (Layout::Struct(_, mut rest) | Layout::Enum(_, mut rest)) = *layout else {
+        let (Layout::Struct(_, mut ungrouped) | Layout::Enum(_, mut ungrouped)) = *layout else {
             return Vec::new();
         };
         let groups = identities.chunk_by(|one, next| one.is_some() && one == next);
         groups
-            .filter_map(|group| rest.split_off(..group.len()))
+            .filter_map(|group| ungrouped.split_off(..group.len()))
             .collect()
     }
 
@@ -496,6 +505,7 @@ impl Tracer {
             .map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }
 
+    /// Returns the `Type::field` path of `slot`, looking through unnamed containers.
     fn path(&self, slot: SlotId) -> Option<String> {
         let (id, position) = self.owner(slot)?;
         match (self.compounds[id].layout, self.names(id).get(position)) {
@@ -507,7 +517,6 @@ impl Tracer {
         }
     }
 
-    /// Names a struct or enum. A struct variant is named by its path.
     fn name(&self, id: CompoundId) -> String {
         match self.compounds[id].layout {
             Layout::Struct(name, _) | Layout::Enum(name, _) if !name.is_empty() => name.to_owned(),
@@ -520,8 +529,8 @@ impl Tracer {
         let mut contents = vec![self.slots[ROOT].content];
         let mut shapes = Vec::new();
         while let Some(&content) = contents.get(shapes.len()) {
-            let mut number = |content: Content| {
-                if let Some(id) = contents.iter().position(|known| *known == content) {
+            let mut intern = |content: Content| {
+                if let Some(id) = contents.iter().position(|seen| *seen == content) {
                     return id;
                 }
                 contents.push(content);
@@ -530,7 +539,7 @@ impl Tracer {
             shapes.push(match content {
                 Content::Unreached | Content::Varying | Content::Nothing => Shape::Unknown,
                 Content::Primitive(primitive) => Shape::Primitive(primitive),
-                Content::Compound(id) => self.shape(id, &mut number),
+                Content::Compound(id) => self.shape(id, &mut intern),
             });
         }
 
@@ -555,7 +564,8 @@ impl Tracer {
         }
     }
 
-    fn shape(&self, id: CompoundId, number: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
+    /// Converts a compound type to a shape. `intern` assigns ids to the types nested in it.
+    fn shape(&self, id: CompoundId, intern: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
         let names = self.names(id).into_iter().map(|names| {
@@ -564,25 +574,25 @@ impl Tracer {
         });
 
         match *layout {
-            Layout::Option => Shape::Option(number(content(0))),
-            Layout::Seq => Shape::Seq(number(content(0))),
-            Layout::Map => Shape::Map(number(content(0)), number(content(1))),
-            Layout::Tuple(len) => Shape::Tuple((0..len).map(content).map(number).collect()),
-            Layout::Newtype(name) => Shape::Newtype(name.to_owned(), number(content(0))),
+            Layout::Option => Shape::Option(intern(content(0))),
+            Layout::Seq => Shape::Seq(intern(content(0))),
+            Layout::Map => Shape::Map(intern(content(0)), intern(content(1))),
+            Layout::Tuple(len) => Shape::Tuple((0..len).map(content).map(intern).collect()),
+            Layout::Newtype(name) => Shape::Newtype(name.to_owned(), intern(content(0))),
             Layout::Struct(..) => {
-                let field = |(at, names)| Field {
+                let field = |(position, names)| Field {
                     names,
-                    shape: number(content(at)),
-                    has_default: self.has_default(id, at),
+                    shape: intern(content(position)),
+                    has_default: self.has_default(id, position),
                 };
                 Shape::Struct(self.name(id), names.enumerate().map(field).collect())
             }
             Layout::Enum(..) => {
-                let variants = names.enumerate().map(|(at, names)| Variant {
+                let variants = names.enumerate().map(|(position, names)| Variant {
                     names,
-                    shape: match content(at) {
+                    shape: match content(position) {
                         Content::Nothing => None,
-                        content => Some(number(content)),
+                        content => Some(intern(content)),
                     },
                 });
                 Shape::Enum(self.name(id), variants.collect())
