@@ -1,4 +1,4 @@
-# .ci/run for each change, and .ci/full each night. The scripts install what they need.
+# Runs .ci/run on every change and .ci/full nightly. The scripts install what they need.
 name: check
 
 on:
@@ -21,8 +21,8 @@ jobs:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    # The scripts know Debian's packages. Tests need the rights to create namespaces and to mount,
-    # and those of `.ci/full xdp` also the right to load XDP programs.
+    # The scripts assume Debian packages. Tests need permission to create namespaces and mounts, and
+    # `.ci/full xdp` also needs to load XDP programs.
     container: &debian
       image: rust:1.95-bookworm
       options: --privileged --init
@@ -40,6 +40,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # The checkout belongs to another user than the container's.
+      # The checkout isn't owned by the container's user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/full

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Holds a lock of the service `locks` through `hovercraft http`, with the standard library alone.
+"""Holds a lock in the `locks` service through `hovercraft http`, using only the standard library.
 
     $ hovercraft up --app locks &
     $ hovercraft http --app locks &
@@ -16,7 +16,7 @@ import urllib.request
 
 
 class Session:
-    """A session at one `http` process. A thread keeps it alive until it is closed."""
+    """A session with one `http` process. A thread keeps it alive until it is closed."""
 
     def __init__(self, server, token=None, expiry=10):
         self.url, self.closed = server, threading.Event()
@@ -56,7 +56,7 @@ class Session:
                         yield fields.pop("event"), json.loads(fields["data"])
 
     def close(self):
-        """Ends the session. That gives its locks back at once."""
+        """Closes the session, which releases its locks immediately."""
         self.closed.set()
         with contextlib.suppress(OSError):
             self.send("DELETE", "")
@@ -65,8 +65,8 @@ class Session:
 class Lock:
     """Waits for a lock, and holds it within a `with` block.
 
-    Ask `is_held()` before each step of the work, and hand `token` to each resource that the lock
-    protects. Only that fencing token stops a holder that was paused.
+    Check `is_held()` before each step of the work, and pass `token` to each resource that the lock
+    protects. Only that fencing token can stop a holder that was paused.
     """
 
     def __init__(self, name, server="http://localhost:8080", token=None, lease=10):
@@ -78,8 +78,9 @@ class Lock:
         claim = {"name": self.name, "owner": f"python {os.getpid()}", "lease": lease, "wait": True}
         try:
             with contextlib.closing(self.session.events()) as events:
-                # A message may be old, so only the reply to another request starts the lease.
-                # A cluster that has just begun delays the claim, because it may have lost a holder.
+                # An event may be stale, so only the reply to a new request starts the lease. A
+                # newly created cluster delays the claim, because it may have lost track of a
+                # holder.
                 while (reply := self.ask({"Claim": claim})) == "Waiting" or "Delayed" in reply:
                     event, data = next(events)
                     if event == "end":
@@ -103,7 +104,7 @@ class Lock:
         sent = time.monotonic()
         reply = self.session.call(request)
         if isinstance(reply, dict) and "Held" in reply:
-            # The lease began after the request was sent. Clocks may differ by 1 %.
+            # The lease started after the request was sent. Clocks may differ by 1%.
             self.token, self.until = reply["Held"]["token"], sent + 0.99 * self.lease
         return reply
 

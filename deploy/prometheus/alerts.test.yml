@@ -1,8 +1,9 @@
-# For `promtool test rules`. Each case stays just short of its alert for 20 minutes, and then causes it.
+# For `promtool test rules`. Each case stays just below its alert's threshold for 20 minutes, then
+# triggers it.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  # One election causes no alert, and an outage causes only one.
+  # A single election fires no alert, and an outage fires only one.
   - name: NotServing
     interval: 1m
     input_series:
@@ -259,7 +260,7 @@ tests:
       - expr: *firing
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="HovercraftDiskLacksRoom"}', value: 1}
+          - {labels: '{alertname="HovercraftOutOfDiskSpace"}', value: 1}
 
   - name: Overloaded
     interval: 1m
@@ -268,7 +269,7 @@ tests:
         values: 1x40
       - series: 'hovercraft_node_overloaded{job="hovercraft", node="1"}'
         values: 0x4 1 0x13 1x20
-      # The slow operations of an overload cause no second alert.
+      # Slow operations caused by overload don't fire a second alert.
       - series: 'hovercraft_operation_slow_total{job="hovercraft", node="1"}'
         values: 0x19 500+500x20
       - series: 'hovercraft_operation_duration_seconds_count{job="hovercraft", node="1"}'

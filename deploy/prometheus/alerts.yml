@@ -1,17 +1,19 @@
-# Alerts for HovercRaft. Each cluster is one job, whose name begins with "hovercraft".
-# Links lead to the runbook of the Debian package, or below the external label `hovercraft_docs`.
+# Alerts for HovercRaft. Each cluster is one job, whose name starts with "hovercraft". Runbook links
+# point to the Debian package's docs, unless the `hovercraft_docs` external label sets another base.
 groups:
   - name: hovercraft
     rules:
-      # A node that catches up fetches requests without any fault of the network.
+      # Only ready nodes count, because a node that is catching up fetches requests even on a
+      # healthy network.
       - record: hovercraft:requests_missed:ratio
         expr: |
           rate(hovercraft_node_bodies_fetched_total[3m]) / (deriv(hovercraft_node_log_last_index[3m]) > 0)
           and min_over_time(hovercraft_node_is_ready[3m]) == 1
       - record: hovercraft:group_datagrams:rate3m
         expr: sum without (socket) (rate(hovercraft_socket_received_datagrams_total{socket="group_requests"}[3m]))
-      # The leader decides, because one that orders nothing looks idle to its followers. They count
-      # if no leader is scraped. The last two lines cover targets that are down or have vanished.
+      # Trust the leader, because one that has stopped ordering requests looks idle to its
+      # followers. Fall back to the followers if no leader is scraped. The last two lines cover
+      # targets that are down or have vanished.
       - record: hovercraft:serving
         expr: |
           max by (job) (hovercraft_node_is_serving and hovercraft_node_is_leader == 1)
@@ -19,20 +21,20 @@ groups:
           or max by (job) (up{job=~"hovercraft.*", component!="archiver"}) == 0
           or max by (job) (max_over_time(hovercraft_node_is_serving[1h])) * 0
 
-      # In a crash loop, every short recovery would restart the 30 s.
+      # Also count flapping, because in a crash loop each brief recovery would reset the 30 s.
       - alert: HovercraftNotServing
         expr: hovercraft:serving == 0 or changes(hovercraft:serving[10m]) >= 8 and avg_over_time(hovercraft:serving[10m]) < 0.75
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: 'The cluster does not serve. `hovercraft doctor` lists what each node reports.'
+          summary: 'The cluster is not serving requests. `hovercraft doctor` lists what each node reports.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#notserving'
 
       - alert: HovercraftReplicaDiverged
         expr: hovercraft_node_diverged == 1 or increase(hovercraft_node_states_diverged_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: 'The state of n{{ $labels.node }} has differed from that of other replicas.'
+          summary: 'The state of n{{ $labels.node }} diverged from the other replicas.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#replicadiverged'
 
       - alert: HovercraftServiceHalted
@@ -40,7 +42,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: 'The service on n{{ $labels.node }} has panicked on entry {{ printf "%.0f" $value }}.'
+          summary: 'The service on n{{ $labels.node }} panicked on entry {{ printf "%.0f" $value }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#servicehalted'
 
       - alert: HovercraftNodeDown
@@ -53,7 +55,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: '{{ or $labels.instance "A voter" }} does not answer.'
+          summary: '{{ or $labels.instance "A voter" }} is not responding.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodedown'
 
       - alert: HovercraftNodeBehind
@@ -64,7 +66,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'n{{ $labels.node }} does not keep up with the leader.'
+          summary: 'n{{ $labels.node }} is not keeping up with the leader.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodebehind'
 
       - alert: HovercraftNodeDeaf
@@ -74,7 +76,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'Requests to all nodes do not reach n{{ $labels.node }}.'
+          summary: 'Requests sent to all nodes are not reaching n{{ $labels.node }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodedeaf'
 
       - alert: HovercraftPacketLoss
@@ -85,7 +87,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'n{{ $labels.node }} misses {{ humanizePercentage $value }} of the requests.'
+          summary: 'n{{ $labels.node }} is missing {{ humanizePercentage $value }} of requests.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#packetloss'
 
       - alert: HovercraftDiskSlow
@@ -95,7 +97,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'A sync takes more than 25 ms on the disk of n{{ $labels.node }}.'
+          summary: 'Disk syncs take more than 25 ms on n{{ $labels.node }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#diskslow'
 
       - alert: HovercraftDiskNearlyFull
@@ -103,22 +105,22 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
+          summary: 'n{{ $labels.node }} has {{ humanizePercentage $value }} of its disk space left.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#disknearlyfull'
 
-      - alert: HovercraftDiskLacksRoom
+      - alert: HovercraftOutOfDiskSpace
         expr: max_over_time(hovercraft_node_disk_shortfall_bytes[2m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'The disk of n{{ $labels.node }} lacks at least {{ humanize1024 $value }}B of room.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#disklacksroom'
+          summary: 'n{{ $labels.node }} needs at least {{ humanize1024 $value }}B more disk space.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#outofdiskspace'
 
       - alert: HovercraftQuotaNearlyFull
         expr: max by (job) (hovercraft_node_quota_used_bytes / hovercraft_node_quota_bytes) >= 0.8
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'The tables take {{ humanizePercentage $value }} of the quota, above which writes are refused.'
+          summary: 'Tables use {{ humanizePercentage $value }} of the quota. Writes are refused once it is exceeded.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#quotanearlyfull'
 
       - alert: HovercraftDiskDamaged
@@ -127,7 +129,7 @@ groups:
           or increase(hovercraft_node_wal_damaged_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'n{{ $labels.node }} has found damaged data on its disk.'
+          summary: 'n{{ $labels.node }} found damaged data on its disk.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#diskdamaged'
 
       - alert: HovercraftSnapshotFailed
@@ -162,7 +164,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ humanizePercentage $value }} of the operations are slow.'
+          summary: '{{ humanizePercentage $value }} of operations are slow.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#operationsslow'
 
       - alert: HovercraftLeaderFlapping
@@ -177,7 +179,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The clock of n{{ $labels.node }} differs from that of Prometheus by {{ humanizeDuration $value }}.'
+          summary: 'The clock on n{{ $labels.node }} differs from the Prometheus clock by {{ humanizeDuration $value }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#clockskew'
 
       - alert: HovercraftClockJumped
@@ -185,7 +187,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'n{{ $labels.node }} refuses a jump of the time of day.'
+          summary: 'n{{ $labels.node }} is refusing a wall-clock jump.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#clockjumped'
 
       - alert: HovercraftUpgradeWaiting
@@ -193,7 +195,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'A member has had a newer program for an hour, but the version of the service has not changed.'
+          summary: 'A member has had a newer build for an hour, but the service version has not changed.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#upgradewaiting'
 
       - alert: HovercraftWrongKey
@@ -204,10 +206,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} receives packets with a wrong or expired key.'
+          summary: '{{ $labels.instance }} is receiving packets with a wrong or expired key.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#wrongkey'
 
-      # A target that service discovery has dropped counts as down for a day.
+      # A target dropped by service discovery counts as down for a day.
       - alert: HovercraftArchiverDown
         expr: |
           max by (job) (max_over_time(up{component="archiver"}[1d]))
@@ -216,10 +218,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The archiver does not answer, so new writes may have no backup.'
+          summary: 'The archiver is not responding, so new writes may have no backup.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archiverdown'
 
-      # A restart resets the age, so an archiver in a crash loop would look fresh by its age alone.
+      # A restart resets the age, so by age alone a crash-looping archiver would look up to date.
       - alert: HovercraftArchiveStale
         expr: |
           max by (job) (last_over_time(hovercraft_archive_age_seconds[5m]))
@@ -231,12 +233,12 @@ groups:
           summary: 'The archive has been behind the cluster for at least 10 minutes.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivestale'
 
-      # An archiver usually finds a gap right after its start, before Prometheus has seen a 0.
+      # An archiver usually finds a gap right after it starts, before Prometheus has seen a 0.
       - alert: HovercraftArchiveGap
         expr: |
           increase(hovercraft_archive_gaps_total[1h]) > 0
           or (hovercraft_archive_gaps_total > 0 and hovercraft_process_uptime_seconds < 3600)
         labels: {severity: warning}
         annotations:
-          summary: 'The archive has a gap, within which no moment can be recovered.'
+          summary: 'The archive has a gap. Point-in-time recovery is not possible within it.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivegap'

@@ -1,4 +1,4 @@
-# Scrapes one cluster. Merge it into the configuration of your Prometheus.
+# Scrapes one cluster. Merge this into your Prometheus configuration.
 rule_files: [alerts.yml]
 
 scrape_configs:
@@ -9,7 +9,7 @@ scrape_configs:
       credentials_file: hovercraft.token
     static_configs:
       - targets: ["node-1:7409", "node-2:7409", "node-3:7409"]
-    # In Kubernetes, use this in place of `static_configs`:
+    # In Kubernetes, use this instead of `static_configs`:
     # dns_sd_configs:
     #   - names: [_metrics._tcp.hovercraft.default.svc.cluster.local]
 
@@ -18,12 +18,12 @@ scrape_configs:
     scrape_interval: 15s
     authorization:
       credentials_file: hovercraft.token
-    # The alerts and the dashboard expect the archiver in the job of its cluster, with this label.
+    # The alerts and the dashboard expect the archiver in its cluster's job, with this label.
     relabel_configs:
       - {target_label: job, replacement: hovercraft}
       - {target_label: component, replacement: archiver}
     static_configs:
       - targets: ["archiver:7408"]
-    # In Kubernetes, use this in place of `static_configs`:
+    # In Kubernetes, use this instead of `static_configs`:
     # dns_sd_configs:
     #   - names: [_metrics._tcp.hovercraft-archiver.default.svc.cluster.local]

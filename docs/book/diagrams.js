@@ -1,4 +1,4 @@
-// Draws the blocks of the language `mermaid`.
+// Renders `mermaid` code blocks as diagrams.
 for (const code of document.querySelectorAll("code.language-mermaid")) {
   const diagram = document.createElement("div");
   diagram.className = "mermaid";

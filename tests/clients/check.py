@@ -1,4 +1,4 @@
-"""Calls three services through clients from openapi-python-client. `run` starts it."""
+"""Calls three services through clients from openapi-python-client. Started by `run`."""
 
 import importlib, json, sys, time
 
@@ -54,7 +54,7 @@ def kv():
 
 
 def shapes():
-    """Each sample is decoded into the class of its variant, and encoded to the same JSON again."""
+    """Checks that each sample decodes to its variant's class and encodes back to the same JSON."""
     samples, sent = json.load(open(SHAPES))["samples"], []
 
     def reply(request):

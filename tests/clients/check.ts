@@ -12,7 +12,7 @@ const counter = createClient<Counter.paths>({ baseUrl: process.argv[2] });
 const locks = createClient<Locks.paths>({ baseUrl: process.argv[3] });
 const kv = createClient<Kv.paths>({ baseUrl: process.argv[4] });
 
-// JavaScript rounds the sum that check.py has left, unless another parser reads the text.
+// JavaScript rounds the sum that check.py left behind, unless we use a lossless parser.
 assert.equal((await counter.POST("/call", { body: "Get" })).data, 2 ** 53);
 const { data: text } = await counter.POST("/call", { body: { Add: 2 }, parseAs: "text" });
 assert.equal(parse(text!, null, (digits) => (isSafeNumber(digits) ? Number(digits) : BigInt(digits))), 2n ** 53n + 3n);

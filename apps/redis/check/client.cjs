@@ -1,4 +1,4 @@
-// Smoke test of node-redis. The arguments are the name of its package, and the port.
+// Smoke test for node-redis. Arguments: the package name and the port.
 
 const assert = require("node:assert/strict");
 const { createClient } = require(process.argv[2]);

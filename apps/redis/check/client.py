@@ -1,4 +1,4 @@
-"""Smoke test of redis-py against the port in the first argument."""
+"""Smoke test for redis-py. Takes the port as its first argument."""
 
 import sys
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measures the service on small machines, which are network namespaces. Needs root.
+"""Benchmarks the service on small machines simulated with network namespaces. Requires root.
 
-  compare.py HOVERCRAFT faults [ROUNDS]   lost writes and pauses, beside Redis Sentinel; needs redis-py
+  compare.py HOVERCRAFT faults [ROUNDS]   lost writes and pauses, vs. Redis Sentinel; needs redis-py
   compare.py HOVERCRAFT scale [ROUNDS]    GET with 3 and 7 nodes, as on the testbed of `bench scale`
 
-The network of this machine is not changed. docs/guide/redis/speed.md has the results.
+The host's network is left untouched. docs/guide/redis/speed.md has the results.
 """
 
 import json
@@ -17,9 +17,9 @@ import threading
 import time
 
 PROGRAM = os.path.abspath(sys.argv[1])
-# Seconds for which a client waits for a silent server.
+# How long a client waits for an unresponsive server, in seconds.
 CLIENT_TIMEOUT = 0.5
-# Share of a core for the processes of one machine, in µs of each 10 ms.
+# CPU quota for each machine's processes, in µs per 10 ms.
 QUOTA = 1500
 
 
@@ -30,7 +30,7 @@ def shell(command):
 def until(condition):
     end = time.monotonic() + 60
     while not condition():
-        assert time.monotonic() < end, "the system has not become ready"
+        assert time.monotonic() < end, "timed out waiting for the system to become ready"
         time.sleep(0.05)
 
 
@@ -39,7 +39,7 @@ def host(machine):
 
 
 class Machines:
-    """Machines 1 to `count` on one switch, to which this process is connected too."""
+    """Machines 1 to `count` on one switch, which this process is also connected to."""
 
     def __init__(self, count):
         self.numbers, self.processes, self.directory = range(1, count + 1), {}, tempfile.TemporaryDirectory()
@@ -69,7 +69,7 @@ class Machines:
         self.processes[machine, role] = subprocess.Popen(command, cwd=self.directory.name, **quiet)
 
     def cut(self, machine, others):
-        """Drops all packets between `machine` and `others`, silently."""
+        """Silently drops all packets between `machine` and `others`."""
         names = ", ".join(map(host, others))
         chains = [f"chain {hook} {{ type filter hook {hook} priority 0; ip {end} {{ {names} }} drop; }}"
                   for hook, end in [("input", "saddr"), ("postrouting", "daddr")]]
@@ -135,7 +135,7 @@ def suffer(system, fault):
 
     leader = system.leader()
     others = [it for it in system.numbers if it != leader]
-    # The first machine in its list is the one whose front end a client uses.
+    # The client uses the front end of the first machine in its list.
     order = [*others, leader] if fault == "the leader's machine falls silent" else [leader, *others]
     options = {"socket_timeout": CLIENT_TIMEOUT, "socket_connect_timeout": CLIENT_TIMEOUT, "retry": Retry(NoBackoff(), 0)}
     sentinels = [(host(it), system.port) for it in order]
@@ -184,7 +184,7 @@ def faults(rounds):
 
 
 def limit(group, pids):
-    """Gives the processes and their children one quota."""
+    """Puts the processes and their children under a shared CPU quota."""
     os.mkdir(group)
     is_first_version = os.path.exists(f"{group}/cpu.cfs_quota_us")
     quota = {"cpu.cfs_period_us": 10000, "cpu.cfs_quota_us": QUOTA} if is_first_version else {"cpu.max": f"{QUOTA} 10000"}

@@ -1,5 +1,5 @@
-// The BullMQ worker and producer of jobs.py, with an ordinary configuration for Sentinel. It adds
-// jobs until its input ends, and then prints their number.
+// The BullMQ worker and producer for jobs.py, with a standard Sentinel configuration. Adds jobs
+// until stdin closes, then prints how many it added.
 
 const { setTimeout } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");

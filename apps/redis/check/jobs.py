@@ -1,11 +1,11 @@
-"""Runs Sidekiq and BullMQ as clients of Sentinel, kills leaders and front ends, and counts the jobs.
+"""Runs Sidekiq and BullMQ as Sentinel clients, kills leaders and front ends, and counts the jobs.
 
-The arguments are the program and the JSON line of `hovercraft up`. This script is the client with
-redis-py, and BullMQ uses ioredis.
+Arguments: the binary, and the JSON line printed by `hovercraft up`. This script uses redis-py, and
+BullMQ uses ioredis.
 
-Sidekiq takes a job with BRPOP, so it loses one whose reply is under way when its server dies, also
-with Redis. Its front end therefore dies while the workers wait, and the jobs come right afterwards.
-Leaders die at any moment, and BullMQ is busy during all faults.
+Sidekiq fetches jobs with BRPOP, so even with plain Redis it loses a job whose reply is in flight
+when the server dies. We therefore kill its front end while the workers are idle, and push jobs
+right afterwards. Leaders are killed at any time, and BullMQ stays busy during all faults.
 """
 
 import itertools
@@ -75,7 +75,7 @@ def drain():
 def kill_leader():
     status = json.loads(subprocess.check_output([PROGRAM, "status", "--json", *CONFIG]))
     leader = next(node["node"] for node in status["nodes"] if node.get("role") == "leader")
-    # `up` ends when all processes that it has started are dead, so node 1 is never killed.
+    # `up` exits once all its child processes are dead, so never kill node 1.
     if leader == 1:
         leader = 2
         subprocess.run([PROGRAM, "cluster", "transfer", "2", "--timeout", str(HANG), *CONFIG], check=True)
@@ -114,7 +114,7 @@ with tempfile.TemporaryDirectory() as secrets:
         drain()
         for fault in [kill_front_end, kill_leader] * 3:
             fault()
-            print(f"no job is lost after {fault.__name__}", flush=True)
+            print(f"no jobs lost after {fault.__name__}", flush=True)
         bullmq.stdin.close()
         added = int(bullmq.stdout.readline())
         until("BullMQ has run all jobs", lambda: master.scard("done:bullmq") == added)

@@ -1,4 +1,4 @@
-# The Sidekiq worker of jobs.py, with an ordinary configuration for Sentinel.
+# The Sidekiq worker for jobs.py, with a standard Sentinel configuration.
 
 require "sidekiq"
 

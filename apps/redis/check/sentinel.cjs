@@ -1,5 +1,5 @@
-// Lets node-redis learn its sentinels from one front end, and kills them one after the other.
-// The arguments are the name of the package, the program, its configuration, and a directory.
+// Has node-redis discover its sentinels from one front end, then kills them one by one. Arguments:
+// the package name, the binary, its configuration file, and a directory.
 
 const assert = require("node:assert/strict");
 const { spawn } = require("node:child_process");
@@ -28,7 +28,7 @@ async function check(RESP) {
   const name = `node${process.pid}-${RESP}`;
   const frontEnds = new Map(await Promise.all([start(name), start(name), start(name)]));
   const first = { host: "127.0.0.1", port: frontEnds.keys().next().value };
-  // The client replaces its list by that of each sentinel that it asks, so all must know each other.
+  // The client adopts the list of whichever sentinel it asks, so they must all know each other.
   for (const port of frontEnds.keys()) {
     const asker = await createClient({ socket: { ...first, port }, password: "watch", RESP }).connect();
     while ((await asker.sendCommand(["SENTINEL", "sentinels", name])).length < 2) await sleep(50);

@@ -5,7 +5,7 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources:
-    # 16 bases as large as the default quota of 3 GiB, and 15 days with 3 GiB of requests each.
+    # Enough for 16 base backups at the default 3 GiB quota, plus 15 days of 3 GiB of requests.
     requests: {storage: 100Gi}
 ---
 apiVersion: apps/v1
@@ -66,7 +66,7 @@ spec:
             - {name: configuration, mountPath: /etc/hovercraft, readOnly: true}
             - {name: backups, mountPath: /backups}
       volumes:
-        # Only the key of the cluster can sign the archive.
+        # Only the cluster key can sign the archive.
         - name: configuration
           projected:
             defaultMode: 0440
@@ -87,7 +87,7 @@ spec:
   ports:
     - {name: metrics, port: 7408, protocol: TCP}
 ---
-# Proves each day that the archive can be recovered, and discards the result.
+# Verifies daily that the archive can be recovered, then discards the result.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -98,7 +98,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
-      # A job that hangs would prevent all later ones.
+      # A hung job would block all later ones.
       activeDeadlineSeconds: 14400
       template:
         metadata:

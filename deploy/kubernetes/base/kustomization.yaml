@@ -4,7 +4,7 @@ resources: [service.yaml, statefulset.yaml, disruption-budget.yaml, archive.yaml
 images:
   # Add `newName` with the name of the image in your registry.
   - {name: hovercraft, newTag: 0.1.0}
-# After a change of the image, the configuration or the key, run ../update.
+# After changing the image, the configuration or the key, run ../update.
 configMapGenerator:
   - {name: hovercraft, files: [cluster.toml]}
 secretGenerator:

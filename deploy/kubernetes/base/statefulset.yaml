@@ -5,12 +5,12 @@ metadata:
 spec:
   serviceName: hovercraft
   replicas: 3
-  # The number of a pod is the id of its node.
+  # A pod's ordinal is its node ID.
   ordinals: {start: 1}
   # The first pod cannot become ready alone.
   podManagementPolicy: Parallel
   # With `Parallel`, a rolling update deletes a ready pod while another is down, and a disruption
-  # budget does not prevent that. So the script ../update replaces the pods.
+  # budget does not prevent that. The ../update script replaces the pods instead.
   updateStrategy: {type: OnDelete}
   minReadySeconds: 5
   selector:
@@ -27,7 +27,7 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: hovercraft}
-      # With `DoNotSchedule`, no pod would start on machines without a zone.
+      # With `DoNotSchedule`, no pod would start on machines without a zone label.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -53,13 +53,13 @@ spec:
             - {name: requests, containerPort: 7400, protocol: UDP}
             - {name: peers, containerPort: 7401, protocol: UDP}
             - {name: metrics, containerPort: 7409, protocol: TCP}
-          # A node answers only after it has read its log.
+          # A node responds only after it has read its log.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
-          # It does not depend on other nodes: a restart does not cure a lost majority.
+          # Independent of the other nodes, because a restart can't fix a lost majority.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 3
@@ -91,5 +91,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          # The default quota follows from this size, and is about 3 GiB. Scale archive.yaml with it.
+          # The default quota is derived from this size: about 3 GiB. Scale archive.yaml to match.
           requests: {storage: 10Gi}

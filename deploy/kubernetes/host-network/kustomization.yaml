@@ -1,4 +1,4 @@
-# Nodes use the network of their machines, and its multicast. The namespace must permit `hostNetwork`.
+# Nodes use the host network, including its multicast. The namespace must allow `hostNetwork`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

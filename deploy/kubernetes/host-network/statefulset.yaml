@@ -9,7 +9,7 @@ spec:
   template:
     spec:
       hostNetwork: true
-      # The names of the pods then lead to the addresses of their machines.
+      # Pod names then resolve to their hosts' addresses.
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: node

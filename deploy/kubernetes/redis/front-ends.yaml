@@ -3,7 +3,7 @@ kind: StatefulSet
 metadata:
   name: hovercraft-redis
 spec:
-  # Front ends have no state, but clients of Sentinel need a list of names that stay.
+  # Front ends are stateless, but Sentinel clients need a list of stable names.
   serviceName: hovercraft-sentinel
   replicas: 3
   ordinals: {start: 1}
@@ -17,7 +17,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # A second constraint below would make the scheduler ignore both on machines without a zone.
+      # With a second spread constraint, the scheduler would ignore both on machines without a zone.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -53,12 +53,12 @@ spec:
                 secretKeyRef: {name: hovercraft-redis-key, key: password.key}
           ports:
             - {name: redis, containerPort: 6379, protocol: TCP}
-          # It does not depend on the nodes: a restart does not cure a lost majority.
+          # Independent of the nodes, because a restart can't fix a lost majority.
           livenessProbe:
             tcpSocket: {port: redis}
             timeoutSeconds: 3
             failureThreshold: 6
-          # A front end that reaches no majority answers with an error.
+          # A front end that can't reach a majority returns an error.
           readinessProbe:
             exec: {command: [/usr/bin/redis-cli, -e, ping]}
             periodSeconds: 2
@@ -80,7 +80,7 @@ spec:
               - configMap: {name: hovercraft-redis}
               - secret: {name: hovercraft-redis-key}
 ---
-# One address for ordinary clients. It leads to a front end that is ready.
+# A single address for ordinary clients, which routes to a ready front end.
 apiVersion: v1
 kind: Service
 metadata:
@@ -90,7 +90,7 @@ spec:
   ports:
     - {name: redis, port: 6379, protocol: TCP}
 ---
-# Names such as hovercraft-redis-1.hovercraft-sentinel, for clients of Sentinel.
+# Names such as hovercraft-redis-1.hovercraft-sentinel, for Sentinel clients.
 apiVersion: v1
 kind: Service
 metadata:

@@ -463,7 +463,7 @@ mod tests {
         for part in [
             "WARNING",
             "n2 down",
-            "2 500 replies/s",
+            "2,500 replies/s",
             "100%",
             "96 µs",
             "bad magic",

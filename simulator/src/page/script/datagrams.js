@@ -1,7 +1,6 @@
 // Draws the datagrams, the selection and the map of the whole run.
 
-// Calls `visit(index)` for every datagram in view that matches the filters, in the order of
-// sending.
+// Calls `visit(index)` for every datagram in view that matches the filters, in send order.
 function eachInView(visit) {
   for (let i = firstAtLeast(endsUpTo, view.from); i < COUNT && D.sent[i] <= view.to; i += 1) {
     if (shown[i] && ends[i] >= view.from) visit(i);
@@ -116,7 +115,7 @@ function mark(fate, x, y, size, fromX, fromY, to = pen) {
   }
   to.stroke();
 }
-// Draws names along the lines where there is room for them.
+// Draws names along the lines where they fit.
 function labelLines() {
   pen.font = `10.5px ${FONT}`;
   pen.textAlign = 'center';
@@ -152,8 +151,8 @@ function labelLines() {
   }
 }
 
-// Returns the network changes and violations in view. They are drawn across all columns. Of
-// several close together only the last gets a label.
+// Returns the network changes and violations in view, which are drawn across all columns. When
+// several are close together, only the last gets a label.
 function jumpsInView() {
   const inside = jumps.filter((moment) => moment.at >= view.from && moment.at <= view.to);
   const isBad = (moment) => moment.kind === 'violation';

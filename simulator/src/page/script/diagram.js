@@ -210,7 +210,7 @@ function drawRole(process, x, span) {
   }
   hits.push({
     x: x - LANE, y: top, w: 2 * LANE, h: bottom - top, what: 'moment', index: span.moment.number,
-    tip: `${process.name} ${isLeader ? 'is leader in' : 'is candidate in'} term ${span.term}\n${formatTime(span.from)} to ${formatTime(span.to)}`,
+    tip: `${process.name} ${isLeader ? 'is the leader in' : 'is a candidate in'} term ${span.term}\n${formatTime(span.from)} to ${formatTime(span.to)}`,
   });
   if (bottom - Math.max(top, HEAD) > 16 && isLeader) {
     const y = Math.max(top, HEAD) + 9;
@@ -271,7 +271,7 @@ function drawCrash(process, x, span) {
     pen.lineCap = 'butt';
   }
   const word = span.why === 'killed' ? 'killed' : 'stopped';
-  if (bottom - top > 14) label(x + LANE + 6, Math.max(y, HEAD + 8), y > HEAD ? word : `${word} before`, look.bad, true);
+  if (bottom - top > 14) label(x + LANE + 6, Math.max(y, HEAD + 8), y > HEAD ? word : `${word} earlier`, look.bad, true);
   hits.push({
     x: x - LANE - 2, y: top - 8, w: 2 * LANE + 4, h: bottom - top + 8, what: 'moment', index: span.moment.number,
     tip: `${process.name} ${span.why === 'killed' ? 'is killed' : 'stops'} at ${formatTime(span.from)}`,

@@ -1,6 +1,6 @@
-// Handles the page address, the mouse and the keyboard, and starts the page.
+// Handles the page URL, the mouse and the keyboard, and starts the page.
 
-// ---------------------------------------------------------------- view and page address
+// ---------------------------------------------------------------- view and page URL
 
 const SPAN_MIN = 200;
 function setView(from, to) {
@@ -228,11 +228,11 @@ function fillHelp() {
     [hatched(termColour(2)), 'candidate'],
     [hatched(look.pause), 'paused process; arriving datagrams wait in its sockets'],
     [bar((to) => { to.fillStyle = look.crash; to.fillRect(7, 0, 16, 16); mark('lost', 15, 8, 6, 0, 8, to); }), 'process that was killed, or that stopped by itself'],
-    [fate('lost'), 'lost by chance'],
+    [fate('lost'), 'lost at random'],
     [fate('cut off'), 'cut off: dropped by a partition or a rule'],
-    [fate('no receiver'), 'no receiver: no process runs at the address'],
+    [fate('no receiver'), 'no receiver: no process is running at the address'],
     [fate('overflowed'), 'overflowed: a socket or a queue was full'],
-    [fate('corrupted'), 'corrupted: one bit was flipped on the way'],
+    [fate('corrupted'), 'corrupted: one bit was flipped in transit'],
     [bar((to) => { to.strokeStyle = look.soft; to.setLineDash([5, 3]); to.lineWidth = 1.5; to.beginPath(); to.moveTo(0, 8); to.lineTo(30, 8); to.stroke(); }), 'copy made by the network'],
     [filled(outcomeColour('ok')), 'operation, from its invocation to its reply'],
     [filled(outcomeColour('unknown')), 'operation whose outcome the client does not know'],
@@ -265,7 +265,7 @@ byId('verdict').textContent = run.verdict.name;
 byId('verdict').classList.add(run.verdict.name);
 byId('go-focus').textContent = run.violation ? 'Go to the failure' : 'Go to the end';
 const gone = [[run.leftOut.datagrams, 'datagrams'], [run.leftOut.moments, 'events'], [run.leftOut.operations, 'operations']].filter(([count]) => count > 0);
-byId('left-out').textContent = gone.length ? `Older records are left out: ${gone.map(([count, name]) => `${grouped(count)} ${name}`).join(', ')}` : '';
+byId('left-out').textContent = gone.length ? `Older records omitted: ${gone.map(([count, name]) => `${grouped(count)} ${name}`).join(', ')}` : '';
 byId('go-focus').addEventListener('click', goToFocus);
 byId('zoom-in').addEventListener('click', () => zoom(0.6));
 byId('zoom-out').addEventListener('click', () => zoom(1 / 0.6));

@@ -130,7 +130,7 @@ const usualDelay = (() => {
   delays.sort((a, b) => a - b);
   return delays.length ? Math.max(1, delays[delays.length >> 1]) : 10000;
 })();
-// For each datagram the time at which its line ends.
+// The time at which each datagram's line ends.
 const ends = new Float64Array(COUNT);
 // Running maximum of `ends`. It never decreases, so it allows a binary search.
 const endsUpTo = new Float64Array(COUNT);
@@ -185,4 +185,4 @@ function applyFilters() {
   }
   byId('found').textContent = words === '' ? '' : `${grouped(shownCount)} datagrams`;
 }
-const grouped = (number) => String(number).replace(/\B(?=(\d{3})+$)/g, '\u202f');
+const grouped = (number) => String(number).replace(/\B(?=(\d{3})+$)/g, ',');

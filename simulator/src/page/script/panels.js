@@ -76,7 +76,7 @@ function fillDetails() {
         ['sent', formatTime(D.sent[index])],
         [fate, D.at[index] < 0 ? 'at the end of the recording' : `${formatTime(D.at[index])}${D.at[index] > D.sent[index] ? `, after ${formatSpan(D.at[index] - D.sent[index])}` : ''}`],
         D.copyOf[index] ? ['copy', `made by the network from #${D.copyOf[index]}`] : null,
-        D.corrupted[index] ? ['corrupted', 'one bit was flipped on the way'] : null,
+        D.corrupted[index] ? ['corrupted', 'one bit was flipped in transit'] : null,
       ]),
     );
     if (others.length) {
@@ -170,7 +170,7 @@ function fillLog() {
 function fillRun() {
   byId('run').replaceChildren(
     definition([['seed', run.seed], ['verdict', run.verdict.text], ['virtual time', formatSpan(END)], ['recorded', `${grouped(COUNT)} datagrams, ${grouped(run.operations.length)} operations`]]),
-    element('h2', {}, 'Replay command'), element('pre', {}, run.command), element('h2', {}, 'Options drawn from the seed'), element('pre', {}, run.draw.join('\n')),
+    element('h2', {}, 'Replay command'), element('pre', {}, run.command), element('h2', {}, 'Options generated from the seed'), element('pre', {}, run.draw.join('\n')),
   );
 }
 const TABS = ['moments', 'log', 'run'];
