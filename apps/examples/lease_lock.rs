@@ -77,8 +77,8 @@ impl Locks {
             return;
         }
 
-        // Our own counter would be rolled back by a restore, and `context.token()` is the same for
-        // all grants in one entry. Combining them keeps tokens increasing.
+        // A restore would roll back our own counter, and `context.token()` is the same for all
+        // grants in one entry. Combining them keeps tokens increasing.
         let token = context.token().max(self.last_token + 1);
         self.last_token = token;
         lock.token = Some(token);
@@ -88,7 +88,7 @@ impl Locks {
             token,
         };
         context.send(lock.queue[0], &granted);
-        renew(number, context);
+        renew_lease(number, context);
     }
 
     /// Renews the lease if `client` holds the lock, and queues it otherwise. Returns its token if
@@ -101,7 +101,7 @@ impl Locks {
     ) -> Option<u64> {
         let lock = self.held.entry(number).or_default();
         if lock.token_of(client).is_some() {
-            renew(number, context);
+            renew_lease(number, context);
         } else if !lock.queue.contains(&client) {
             lock.queue.push_back(client);
             if lock.queue.len() == 1 {
@@ -125,7 +125,7 @@ impl Locks {
     }
 }
 
-fn renew(number: u16, context: &mut Context<'_, Granted>) {
+fn renew_lease(number: u16, context: &mut Context<'_, Granted>) {
     context
         .set_timer(number.into(), context.now() + LEASE)
         .expect("there are more timers than locks");
@@ -167,8 +167,8 @@ impl Service for Locks {
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
         let number = id as u16;
-        // Without a token, the timer marks the end of an earlier timeline's leases, and the first
-        // client hasn't had its turn yet.
+        // The holder's lease has expired. If there's no token, we were only waiting out an earlier
+        // timeline's leases, and the first client hasn't had its turn yet.
         if let Some(lock) = self.held.get_mut(&number)
             && lock.token.is_some()
         {

@@ -62,17 +62,19 @@ enum Direction {
 impl Book {
     /// Matches an order against the opposite side, and leaves any remainder in the book.
     fn place(&mut self, id: u64, direction: Direction, price: u32, mut quantity: u32) -> Reply {
-        let (own, opposite, price) = match direction {
+        let (same_side, opposite_side, signed_price) = match direction {
             Direction::Buy => (&mut self.bids, &mut self.asks, -i64::from(price)),
             Direction::Sell => (&mut self.asks, &mut self.bids, i64::from(price)),
         };
 
         let mut fills = Vec::new();
         while quantity > 0
-            && let Some(mut best) = opposite.first_entry()
+            && let Some(mut best) = opposite_side.first_entry()
         {
             let (best_price, order) = *best.key();
-            if best_price > -price {
+            // The two sides store prices with opposite signs.
+            let prices_cross = best_price <= -signed_price;
+            if !prices_cross {
                 break;
             }
 
@@ -82,6 +84,7 @@ impl Book {
                 price: best_price.unsigned_abs() as u32,
                 quantity: filled,
             });
+
             quantity -= filled;
             *best.get_mut() -= filled;
             if *best.get() == 0 {
@@ -90,17 +93,17 @@ impl Book {
         }
 
         if quantity > 0 {
-            own.insert((price, id), quantity);
+            same_side.insert((signed_price, id), quantity);
         }
         Reply::Placed { id, fills }
     }
 
     /// Returns whether the order was still open.
     fn cancel(&mut self, id: u64) -> bool {
-        let before = self.bids.len() + self.asks.len();
+        let orders_before = self.bids.len() + self.asks.len();
         self.bids.retain(|(_, order), _| *order != id);
         self.asks.retain(|(_, order), _| *order != id);
-        self.bids.len() + self.asks.len() < before
+        self.bids.len() + self.asks.len() < orders_before
     }
 }
 
@@ -131,13 +134,13 @@ impl Service for Book {
     }
 
     fn query(&self, _: Request, _: &QueryContext) -> Reply {
-        let best = |side: &Side| {
+        let best_price = |side: &Side| {
             let (price, _) = side.keys().next()?;
             Some(price.unsigned_abs() as u32)
         };
         Reply::Quote {
-            bid: best(&self.bids),
-            ask: best(&self.asks),
+            bid: best_price(&self.bids),
+            ask: best_price(&self.asks),
         }
     }
 }

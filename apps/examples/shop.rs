@@ -196,7 +196,7 @@ impl Service for Shop {
 
 /// Response header with the log position of a write. Sending it back with a read guarantees that
 /// the read sees the write, whichever process serves it.
-const POSITION: &str = "shop-position";
+const POSITION_HEADER: &str = "shop-position";
 
 /// How long a read waits for the local replica before asking the cluster.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(200);
@@ -209,6 +209,7 @@ struct Web {
 }
 
 impl Web {
+    /// Executes a write, and returns its log position in a response header.
     async fn write(&self, headers: &HeaderMap, request: Request) -> Response {
         let result = match header(headers, "idempotency-key") {
             Some(key) => self.client.call_idempotent(key, &request).await,
@@ -216,11 +217,12 @@ impl Web {
         };
 
         let position = self.client.position().to_string();
-        ([(POSITION, position)], respond(result)).into_response()
+        ([(POSITION_HEADER, position)], respond(result)).into_response()
     }
 
+    /// Serves a read from the local replica once it has reached the position in `headers`.
     async fn read(&self, headers: &HeaderMap, request: Request) -> Response {
-        let position = header(headers, POSITION)
+        let position = header(headers, POSITION_HEADER)
             .and_then(|text| text.parse().ok())
             .unwrap_or_default();
 
@@ -245,13 +247,13 @@ fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
         Ok(Err(Error::SoldOut | Error::LimitExceeded)) => StatusCode::CONFLICT,
         Err(error) => {
             tracing::warn!("request failed: {error}");
-            status_of(&error)
+            status_for_call_error(&error)
         }
     };
     status.into_response()
 }
 
-fn status_of(error: &CallError) -> StatusCode {
+fn status_for_call_error(error: &CallError) -> StatusCode {
     match error.kind() {
         CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => {
             StatusCode::BAD_REQUEST
@@ -306,13 +308,13 @@ async fn deliver_while_leader(node: Node<Shop>, client: AsyncClient<Shop>, url: 
     while let Some(role) = roles.changed().await {
         worker.shutdown().await;
         if role == Role::Leader {
-            worker.spawn(deliver(client.clone(), url.clone()));
+            worker.spawn(deliver_webhooks(client.clone(), url.clone()));
         }
     }
 }
 
 /// Posts each order at least once. After a crash, the next worker resends the unacknowledged batch.
-async fn deliver(client: AsyncClient<Shop>, url: String) {
+async fn deliver_webhooks(client: AsyncClient<Shop>, url: String) {
     let http = ureq::Agent::config_builder()
         .timeout_global(Some(Duration::from_secs(5)))
         .build()
@@ -428,18 +430,18 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
             hold_seconds: settings.hold_seconds,
         });
 
-    let watched = node.clone();
-    let stop = async move {
+    let watched_node = node.clone();
+    let shutdown_signal = async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
-            _ = watched.stopped() => {}
+            _ = watched_node.stopped() => {}
         }
     };
 
     let listener = TcpListener::bind(args.listen).await?;
     axum::serve(listener, router)
-        .with_graceful_shutdown(stop)
+        .with_graceful_shutdown(shutdown_signal)
         .await?;
 
     // All requests have been answered by now. If the node failed, this returns its error.

@@ -108,27 +108,27 @@ pub fn why_no_redis() -> String {
     hovercraft_platform::needs_linux("the service `redis`").to_string()
 }
 
-/// Reports which parts of the Redis sandbox this kernel enforces.
 #[cfg(target_os = "linux")]
 fn redis_sandbox() -> Vec<hovercraft_commands::health::Finding> {
     use hovercraft_commands::health::Severity;
 
-    let finding = |part| match part {
+    let to_finding = |protection| match protection {
         Ok(enforced) => Severity::Ok.of("sandbox", enforced),
         Err(missing) => Severity::Warning.of("sandbox", missing),
     };
-    hovercraft_redis::sandbox().map(finding).into()
+    hovercraft_redis::sandbox().map(to_finding).into()
 }
 
 /// Builds the requests that use the key `name` as a counter.
 fn counter_in_kv(name: &str) -> CounterRequests {
     let key = Bytes::copy_from_slice(name.as_bytes());
-    let value = |reply: &Bytes| match Response::decode(reply).ok()? {
+    let decode_value = |reply: &Bytes| match Response::decode(reply).ok()? {
         Response::Number(value) => Some(value.into()),
         Response::Value(None) => Some(0),
         Response::Value(Some(value)) => std::str::from_utf8(&value).ok()?.parse().ok(),
         _ => None,
     };
+
     CounterRequests {
         increment: Request::Incr {
             key: key.clone(),
@@ -136,6 +136,6 @@ fn counter_in_kv(name: &str) -> CounterRequests {
         }
         .encode(),
         read: Request::Get { key }.encode(),
-        value,
+        value: decode_value,
     }
 }

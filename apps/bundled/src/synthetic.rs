@@ -50,9 +50,9 @@ impl Request {
 /// Caps a request's CPU time, in nanoseconds, so that one datagram can't stall a group for long.
 pub const CPU_NS_MAX: u32 = 100_000_000;
 
-/// Caps the CPU time credited between two clock reads. A read takes tens of nanoseconds, so a
-/// longer gap means the thread was preempted or throttled.
-const INTERVAL_MAX: Duration = Duration::from_micros(2);
+/// The most CPU time that [`spin`] counts between two clock reads. A read takes tens of
+/// nanoseconds, so a longer gap means the thread was preempted or throttled.
+const CLOCK_GAP_MAX: Duration = Duration::from_micros(2);
 
 /// Busy-waits until the calling thread has run for `cpu_time`.
 ///
@@ -67,7 +67,8 @@ fn spin<T: Copy + Sub<Output = Duration>>(cpu_time: Duration, mut now: impl FnMu
     let mut previous = now();
     while !remaining.is_zero() {
         let current = now();
-        remaining = remaining.saturating_sub(INTERVAL_MAX.min(current - previous));
+        let elapsed = (current - previous).min(CLOCK_GAP_MAX);
+        remaining = remaining.saturating_sub(elapsed);
         previous = current;
     }
 }
@@ -82,6 +83,7 @@ pub struct Partition {
 }
 
 impl Partition {
+    /// Consumes the CPU time that the request asks for, and writes a reply of the requested size.
     fn execute(request: &[u8], reply: &mut Reply) {
         let Some(request) = Request::decode(request) else {
             reply.write(b"a synthetic request has at least 9 bytes");
@@ -225,7 +227,7 @@ mod tests {
             cpu_time,
             |number| if number == 10 { pause } else { reading },
         );
-        assert_eq!(elapsed - pause, reading + cpu_time - INTERVAL_MAX);
+        assert_eq!(elapsed - pause, reading + cpu_time - CLOCK_GAP_MAX);
     }
 
     #[test]

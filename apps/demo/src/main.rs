@@ -1,7 +1,7 @@
 //! `hovercraft demo` as a standalone binary, for the README's first command.
 //!
 //! It builds much faster than the full binary because it has only the basic commands and the
-//! key-value store. It avoids the `hovercraft` crate, which this workspace builds with all
+//! key-value store, and avoids the `hovercraft` crate, which this workspace builds with all
 //! features.
 
 #![forbid(unsafe_code)]
@@ -16,12 +16,11 @@ fn main() -> ExitCode {
     let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
     kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
 
-    // Default to the `demo` command.
     let mut arguments: Vec<_> = std::env::args_os().collect();
-    if arguments
+    let has_command = arguments
         .get(1)
-        .is_none_or(|first| first.as_encoded_bytes().starts_with(b"-"))
-    {
+        .is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
+    if !has_command {
         arguments.insert(1, "demo".into());
     }
 

@@ -1,8 +1,8 @@
 //! Tracks when keys expire.
 //!
-//! Requests already treat an expired value as deleted, so removing it is background work. A timer
-//! does that in small batches, with pauses so that requests never wait long. If values expire
-//! faster than the timer can keep up, writes that add deadlines remove extra batches.
+//! Requests treat an expired value as deleted, so it can be removed in the background. A timer does
+//! that in small batches, with pauses so that requests never wait long. If the timer can't keep up,
+//! writes that add deadlines remove extra batches.
 
 use std::time::Duration;
 
@@ -14,11 +14,9 @@ use serde::{Deserialize, Serialize};
 /// Each partition has a single timer rather than one per key, because timers are kept in memory.
 const TIMER: u64 = 0;
 
-/// Maximum number of values removed in one batch.
 pub(super) const BATCH_MAX: usize = 16;
 /// Minimum delay after catching up, so that nearby deadlines share one scan.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
-/// Pause between batches while there's a backlog, to let requests run.
 pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
 /// Writes remove one batch per this many new deadlines. It's less than a batch, so a backlog
 /// shrinks.
@@ -27,7 +25,6 @@ const DEADLINES_PER_BATCH: u64 = BATCH_MAX as u64 / 2;
 /// Deadlines are in log time, stored as 8 big-endian bytes of nanoseconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    /// The deadline of each expiring key.
     deadlines: ByteTable,
     /// Keyed by deadline followed by key, with empty values.
     queue: ByteTable,
@@ -36,20 +33,20 @@ pub(super) struct Expiries {
 }
 
 impl Expiries {
-    /// The key must not already have a deadline.
-    pub(super) fn insert(&mut self, key: &[u8], at: Instant, context: &mut Context<'_>) {
-        if self.queue.is_empty() || at.as_nanos() < self.earliest {
-            self.earliest = at.as_nanos();
-            set_timer(at, context);
+    /// Schedules `key`, which must not already have a deadline, to expire at `expires_at`.
+    pub(super) fn insert(&mut self, key: &[u8], expires_at: Instant, context: &mut Context<'_>) {
+        if self.queue.is_empty() || expires_at.as_nanos() < self.earliest {
+            self.earliest = expires_at.as_nanos();
+            set_timer(expires_at, context);
         }
 
-        let deadline = at.as_nanos().to_be_bytes();
+        let deadline = expires_at.as_nanos().to_be_bytes();
         self.deadlines.set(key, &deadline);
         self.queue.set(&[&deadline, key].concat(), &[]);
     }
 
-    /// Whether the write that just added a deadline should remove a batch. A growing queue passes
-    /// through every length, so no separate counter is needed.
+    /// Returns whether the write that just added a deadline should remove a batch. The length of
+    /// the queue serves as a counter of such writes.
     pub(super) fn should_remove_batch(&self, context: &QueryContext) -> bool {
         self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }
@@ -57,12 +54,12 @@ impl Expiries {
     #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
         if !self.deadlines.is_empty() {
-            self.delete(key, context);
+            self.remove_slow(key, context);
         }
     }
 
     #[inline(never)]
-    fn delete(&mut self, key: &[u8], context: &mut Context<'_>) {
+    fn remove_slow(&mut self, key: &[u8], context: &mut Context<'_>) {
         if let Some(deadline) = self.deadlines.delete(key) {
             self.dequeue(&[&deadline, key].concat(), context);
         }
@@ -95,33 +92,34 @@ impl Expiries {
     /// Removes and returns a batch of expired keys, and rearms the timer.
     pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
         let now = context.now();
-        let mut due = Vec::new();
-        let mut next = None;
+        let mut due_entries = Vec::new();
+        let mut next_deadline = None;
         for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
             let deadline = deadline_in(&entry);
-            if deadline > now.as_nanos() || due.len() == BATCH_MAX {
-                next = Some(deadline);
+            if deadline > now.as_nanos() || due_entries.len() == BATCH_MAX {
+                next_deadline = Some(deadline);
                 break;
             }
-            due.push(entry);
+            due_entries.push(entry);
         }
 
-        let mut batch = Vec::with_capacity(due.len());
-        for entry in due {
+        let mut batch = Vec::with_capacity(due_entries.len());
+        for entry in due_entries {
             let key = entry.slice(size_of::<u64>()..);
             self.deadlines.delete(&key);
             self.dequeue(&entry, context);
             batch.push(key);
         }
 
-        if let Some(deadline) = next {
+        if let Some(deadline) = next_deadline {
             self.earliest = deadline;
             let pause = if self.may_be_overdue(context) {
                 BATCH_PAUSE
             } else {
                 COALESCE_DELAY
             };
-            set_timer(Instant::from_nanos(deadline).max(now + pause), context);
+            let wake_at = Instant::from_nanos(deadline).max(now + pause);
+            set_timer(wake_at, context);
         }
         batch
     }

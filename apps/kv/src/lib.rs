@@ -45,6 +45,7 @@ pub struct Partition {
 
 const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
 const SNAPSHOT_VERSION: u32 = 3;
+const LEGACY_QUOTA: u64 = 8 << 30;
 
 impl Default for Partition {
     fn default() -> Self {
@@ -52,7 +53,7 @@ impl Default for Partition {
             pairs: ByteTable::default(),
             expiries: Expiries::default(),
             watches: Watches::default(),
-            reserved: 8 << 30,
+            reserved: LEGACY_QUOTA,
         }
     }
 }
@@ -139,11 +140,18 @@ impl Partition {
         self.pairs.set(key, value);
     }
 
-    /// Deletes `key` and returns whether it existed. `change` builds the event for its watchers.
-    fn del(&mut self, key: &[u8], change: fn(Bytes) -> Change, context: &mut Context<'_>) -> bool {
+    /// Deletes `key` and returns whether it existed. `make_event` builds the event for its
+    /// watchers.
+    fn del(
+        &mut self,
+        key: &[u8],
+        make_event: fn(Bytes) -> Change,
+        context: &mut Context<'_>,
+    ) -> bool {
         let existed = self.pairs.delete(key).is_some();
         if existed && !self.watches.is_empty() {
-            self.notify(key, &change(Bytes::copy_from_slice(key)), context);
+            let event = make_event(Bytes::copy_from_slice(key));
+            self.notify(key, &event, context);
         }
         existed
     }
@@ -161,19 +169,18 @@ impl Partition {
         }
     }
 
-    /// Iterates over the unexpired rows in `start..end`.
     fn range(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
         context: &QueryContext,
     ) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let keys = (
+        let bounds = (
             Bound::Included(start),
             end.map_or(Bound::Unbounded, Bound::Excluded),
         );
         self.pairs
-            .range(keys)
+            .range(bounds)
             .filter(move |(key, _)| !self.expiries.is_overdue(key, context))
     }
 
@@ -187,10 +194,15 @@ impl ParallelMachine for Partition {
     /// Every scan merges all partitions, so more of them would slow down short scans.
     const PARTITIONS: usize = 8;
 
-    /// Writes pay for copying and hashing their bytes, and scans for merging and copying rows.
+    /// Estimates CPU time, which depends on the size of a write or the number of rows in a scan.
     #[inline]
     fn cost(request: &[u8]) -> Duration {
-        Duration::from_nanos(request.len() as u64 / 4 + Request::limit_in(request) * 200)
+        const BYTES_PER_NS: u64 = 4;
+        const NS_PER_ROW: u64 = 200;
+
+        let copy_ns = request.len() as u64 / BYTES_PER_NS;
+        let scan_ns = Request::limit_in(request) * NS_PER_ROW;
+        Duration::from_nanos(copy_ns + scan_ns)
     }
 
     #[inline]
@@ -215,8 +227,7 @@ impl ParallelMachine for Partition {
         })
     }
 
-    /// Registers a watch with every partition. They all give the same reply, so only the last is
-    /// kept.
+    /// Applies a `Watch` to every partition. All give the same reply, so only the last is kept.
     fn apply_across(
         parts: &mut Parts<Self>,
         request: &Bytes,
@@ -273,7 +284,8 @@ impl StateMachine for Partition {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        // Expired keys are removed in batches, so this one may still be waiting for its turn.
+        // Expired keys are removed in batches, so the request's key may have expired and still be
+        // here.
         if self.expiries.may_be_overdue(context)
             && let Some(key) = Request::key_in(request)
             && self.expiries.is_overdue(key, context)
@@ -289,7 +301,7 @@ impl StateMachine for Partition {
                     .unwrap_or_else(Response::Error);
                 response.write(|bytes| reply.write(bytes));
             }
-            Err(error) => refuse(&error, reply),
+            Err(error) => refuse_malformed(&error, reply),
         }
     }
 
@@ -306,7 +318,7 @@ impl StateMachine for Partition {
                 let response = Response::Error("a write was ordered as a read".to_owned());
                 response.write(|bytes| reply.write(bytes));
             }
-            Err(error) => refuse(&error, reply),
+            Err(error) => refuse_malformed(&error, reply),
         }
     }
 
@@ -326,15 +338,15 @@ impl StateMachine for Partition {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let parts = [
+        let field_hashes = [
             self.pairs.state_hash(),
             self.expiries.hash(),
             self.watches.hash(),
             self.reserved,
         ];
-        let hash = parts
+        let hash = field_hashes
             .into_iter()
-            .fold(0, |hash: u64, part| hash.rotate_left(16) ^ part);
+            .fold(0, |hash: u64, field_hash| hash.rotate_left(16) ^ field_hash);
         Some(hash)
     }
 
@@ -366,7 +378,7 @@ impl StateMachine for Partition {
     }
 }
 
-fn refuse(error: &CodecError, reply: &mut Reply) {
+fn refuse_malformed(error: &CodecError, reply: &mut Reply) {
     reply.refuse(&format!(
         "this is no request of the key-value store: {error}"
     ));

@@ -18,7 +18,7 @@ pub(super) fn scan(
     }
 
     let mut page = Page::default();
-    let mut len = Page::EMPTY_LEN;
+    let mut page_len = Page::EMPTY_LEN;
     let mut pairs = merged(ranges).peekable();
     while let Some((key, value)) = pairs.next() {
         if page.pairs.len() as u64 >= limit.min(PAGE_MAX) {
@@ -29,7 +29,7 @@ pub(super) fn scan(
         let pair_len = Page::pair_len(&key, &value);
         // Reserve space for the following key, in case it has to become `next`.
         let next_len = pairs.peek().map_or(0, |(next, _)| Page::next_len(next));
-        if len + pair_len + next_len > bytes_max {
+        if page_len + pair_len + next_len > bytes_max {
             if page.pairs.is_empty() {
                 // An empty page would make the client repeat the same request forever.
                 return Response::Error(format!(
@@ -41,7 +41,7 @@ pub(super) fn scan(
             break;
         }
 
-        len += pair_len;
+        page_len += pair_len;
         page.pairs.push((key, value));
     }
 
@@ -54,6 +54,8 @@ pub(super) fn merged(
 ) -> impl Iterator<Item = (Bytes, Bytes)> {
     let mut ranges: Vec<_> = ranges.collect();
     let mut heads = BinaryHeap::with_capacity(ranges.len());
+    // Indexes of the ranges that have no row in `heads`: all at first, then the one whose row was
+    // just returned.
     let mut to_advance = 0..ranges.len();
 
     std::iter::from_fn(move || {

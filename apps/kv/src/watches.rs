@@ -14,30 +14,26 @@ pub(super) struct Watches {
     clients: BTreeMap<ClientId, Bytes>,
     /// Reverse index of `clients`, grouped by prefix length.
     prefixes: BTreeMap<usize, BTreeMap<Bytes, BTreeSet<ClientId>>>,
-    /// Sum of the hashes of all watches.
     hash: u64,
 }
 
-/// The serialized form of [`Watches`], without its index.
 type Stored = Vec<(ClientId, Vec<u8>)>;
 
 impl Watches {
-    /// Replaces any watch that `client` already has.
+    /// Adds a watch, replacing any that `client` already has.
     pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) {
         self.remove(client);
-        self.hash = self.hash.wrapping_add(hash(client, &prefix));
-        self.prefixes
-            .entry(prefix.len())
-            .or_default()
-            .entry(prefix.clone())
-            .or_default()
-            .insert(client);
+        self.hash = self.hash.wrapping_add(watch_hash(client, &prefix));
+
+        let same_length = self.prefixes.entry(prefix.len()).or_default();
+        let watchers = same_length.entry(prefix.clone()).or_default();
+        watchers.insert(client);
         self.clients.insert(client, prefix);
     }
 
     pub(super) fn remove(&mut self, client: ClientId) -> Option<Bytes> {
         let prefix = self.clients.remove(&client)?;
-        self.hash = self.hash.wrapping_sub(hash(client, &prefix));
+        self.hash = self.hash.wrapping_sub(watch_hash(client, &prefix));
 
         let same_length = self.prefixes.get_mut(&prefix.len())?;
         if let Some(clients) = same_length.get_mut(&prefix) {
@@ -56,8 +52,7 @@ impl Watches {
         self.clients.is_empty()
     }
 
-    /// Returns the clients watching `key`. Costs one lookup per distinct prefix length, regardless
-    /// of the number of watches.
+    /// Returns the clients watching `key`, with one lookup per distinct prefix length.
     pub(super) fn watchers<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
         self.prefixes
             .range(..=key.len())
@@ -71,7 +66,7 @@ impl Watches {
     }
 }
 
-fn hash(client: ClientId, prefix: &[u8]) -> u64 {
+fn watch_hash(client: ClientId, prefix: &[u8]) -> u64 {
     SipHasher13::new_with_keys(client.0, 0).hash(prefix)
 }
 

@@ -6,13 +6,12 @@ use hovercraft::Instant;
 
 use super::{Event, Refusal, Reply, Request};
 
-/// Allow for 1% drift between the client's and the cluster's clocks. NTP-disciplined clocks differ
+/// Allows for 1% drift between the client's and the cluster's clocks. NTP-disciplined clocks differ
 /// by at most 0.1%.
-const CLOCK_ERROR: u32 = 100;
-/// Renew after a third of the lease, which leaves time for several attempts.
-const RENEW_AFTER: u32 = 3;
-/// Retry an unanswered request after a tenth of the lease.
-const RETRY_AFTER: u32 = 10;
+const CLOCK_DRIFT_DIVISOR: u32 = 100;
+/// Renewing after a third of the lease leaves time for several attempts.
+const RENEWALS_PER_LEASE: u32 = 3;
+const RETRIES_PER_LEASE: u32 = 10;
 
 /// A client's claim on a lock, which decides what to send and how long the lock can be relied on.
 ///
@@ -35,12 +34,10 @@ pub struct Claim {
     lease: Duration,
     wait: bool,
     state: State,
-    /// When the last reported [`delay`](Self::delay) ends.
     delayed_until: Instant,
     /// When the in-flight request was sent.
     sent: Option<Instant>,
-    /// When to send the next request.
-    next: Instant,
+    next_request_at: Instant,
 }
 
 /// The client's view of its claim.
@@ -75,7 +72,7 @@ impl Claim {
             state: State::Waiting,
             delayed_until: Instant::ZERO,
             sent: None,
-            next: Instant::ZERO,
+            next_request_at: Instant::ZERO,
         }
     }
 
@@ -104,7 +101,7 @@ impl Claim {
     /// Returns the request to send now, if any. At most one is in flight at a time.
     pub fn poll(&mut self, now: Instant) -> Option<Request> {
         self.expire(now);
-        if self.sent.is_some() || now < self.next {
+        if self.sent.is_some() || now < self.next_request_at {
             return None;
         }
 
@@ -123,38 +120,46 @@ impl Claim {
 
         self.sent = Some(now);
         // A waiting client doesn't poll, so only a reply or event schedules the next request.
-        self.next = Instant::FAR_FUTURE;
+        self.next_request_at = Instant::FAR_FUTURE;
         Some(request)
     }
 
     /// Returns the deadline for calling [`poll`](Self::poll) again.
     pub fn next(&self) -> Instant {
-        let next_request = match self.sent {
+        let send_at = match self.sent {
             Some(_) => Instant::FAR_FUTURE,
-            None => self.next,
+            None => self.next_request_at,
         };
         match self.state {
-            State::Held { until, .. } => next_request.min(until),
-            _ => next_request,
+            State::Held { until, .. } => send_at.min(until),
+            _ => send_at,
         }
     }
 
     /// Handles the reply to the in-flight request, or `None` if its outcome is unknown.
     pub fn handle_reply(&mut self, now: Instant, reply: Option<Reply>) {
         self.expire(now);
-        let Some(sent) = self.sent.take() else { return };
+        let Some(sent_at) = self.sent.take() else {
+            return;
+        };
+        let retry_interval = self.lease / RETRIES_PER_LEASE;
 
         match (reply, self.state) {
             (Some(Reply::Held { token }), State::Waiting) => {
                 // A late reply leaves too little of the lease to be useful, so ask again.
-                if now < sent + self.lease / RENEW_AFTER {
-                    self.hold(token, sent);
+                if now < sent_at + self.lease / RENEWALS_PER_LEASE {
+                    self.hold(token, sent_at);
                 } else {
-                    self.next = now;
+                    self.next_request_at = now;
                 }
             }
-            (Some(Reply::Held { token }), State::Held { token: known, .. }) if token == known => {
-                self.hold(token, sent);
+            (
+                Some(Reply::Held { token }),
+                State::Held {
+                    token: held_token, ..
+                },
+            ) if token == held_token => {
+                self.hold(token, sent_at);
             }
             (Some(Reply::Waiting), State::Waiting) => {}
             (Some(Reply::Delayed { left }), State::Waiting) => self.delayed_until = now + left,
@@ -165,10 +170,10 @@ impl Claim {
             (Some(Reply::Busy), State::Waiting) => self.state = State::Busy,
             (Some(Reply::Refused(reason)), State::Waiting) => self.state = State::Refused(reason),
             (None, State::Waiting | State::Held { .. }) => {
-                self.next = self.next.min(now + self.lease / RETRY_AFTER);
+                self.next_request_at = self.next_request_at.min(now + retry_interval);
             }
             (_, State::Held { .. }) => self.state = State::Lost,
-            (_, State::Waiting) => self.next = now + self.lease / RETRY_AFTER,
+            (_, State::Waiting) => self.next_request_at = now + retry_interval,
             (_, State::Busy | State::Lost | State::Refused(_)) => {}
         }
     }
@@ -185,15 +190,17 @@ impl Claim {
     /// session.
     pub fn check(&mut self, now: Instant) {
         // This applies even with a request in flight, because its reply may already be stale.
-        self.next = now;
+        self.next_request_at = now;
     }
 
+    /// Records a new lease that started at `since`, and schedules its renewal.
     fn hold(&mut self, token: u64, since: Instant) {
-        self.state = State::Held {
-            token,
-            until: since + (self.lease - self.lease / CLOCK_ERROR),
-        };
-        self.next = self.next.min(since + self.lease / RENEW_AFTER);
+        let drift_margin = self.lease / CLOCK_DRIFT_DIVISOR;
+        let until = since + (self.lease - drift_margin);
+        self.state = State::Held { token, until };
+
+        let renew_at = since + self.lease / RENEWALS_PER_LEASE;
+        self.next_request_at = self.next_request_at.min(renew_at);
     }
 
     fn expire(&mut self, now: Instant) {

@@ -164,13 +164,11 @@ pub struct Locks {
     claims: BTreeMap<u64, Entry>,
     /// Each lock's tokens, oldest first. The first is the holder, unless it's `delayed`.
     queues: BTreeMap<String, BTreeSet<u64>>,
-    /// Tokens by client and lock name.
     clients: BTreeMap<(ClientId, String), u64>,
     /// Claims at the front of their queue that are waiting out an earlier timeline's leases.
     delayed: BTreeSet<u64>,
 }
 
-/// The service's record of a claim.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Entry {
     client: ClientId,
@@ -239,7 +237,7 @@ impl Service for Locks {
         );
     }
 
-    /// A claim's timer marks the end of either its delay or its lease.
+    /// Ends a claim's delay or its lease, whichever the timer was set for.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if self.delayed.contains(&token) {
             self.grant(token, context);
@@ -254,11 +252,16 @@ impl Service for Locks {
         reason: SessionEnd,
         context: &mut Context<'_, Event>,
     ) {
-        let all = (client, String::new())..(ClientId(client.0 + 1), String::new());
-        let tokens: Vec<u64> = self.clients.range(all).map(|(_, token)| *token).collect();
+        let client_keys = (client, String::new())..(ClientId(client.0 + 1), String::new());
+        let tokens: Vec<u64> = self
+            .clients
+            .range(client_keys)
+            .map(|(_, token)| *token)
+            .collect();
 
         for token in tokens {
-            if token < context.timeline().first_token() {
+            let is_from_earlier_timeline = token < context.timeline().first_token();
+            if is_from_earlier_timeline {
                 // The claim may have been granted or renewed in the lost tail of the earlier
                 // timeline, so it blocks the lock for a full lease.
                 self.delayed.remove(&token);
@@ -273,27 +276,24 @@ impl Service for Locks {
 }
 
 impl Locks {
-    /// Checks that the indexes agree with the claims, and that only the first claim in a queue is
-    /// delayed. Used as an invariant in simulations.
+    /// Checks the service's invariants, for use in simulations.
     pub fn is_consistent(&self) -> bool {
         let is_indexed = |(token, claim): (&u64, &Entry)| {
-            self.queues
-                .get(&claim.name)
-                .is_some_and(|queue| queue.contains(token))
+            let queue = self.queues.get(&claim.name);
+            queue.is_some_and(|queue| queue.contains(token))
                 && self.clients.get(&(claim.client, claim.name.clone())) == Some(token)
         };
-        let queued: usize = self.queues.values().map(BTreeSet::len).sum();
+        let is_first_claim = |token: &u64| self.claims.contains_key(token) && self.is_first(*token);
+        let queued_count: usize = self.queues.values().map(BTreeSet::len).sum();
 
         self.claims.iter().all(is_indexed)
-            && queued == self.claims.len()
+            && queued_count == self.claims.len()
             && self.clients.len() == self.claims.len()
             && self.queues.values().all(|queue| !queue.is_empty())
-            && self
-                .delayed
-                .iter()
-                .all(|token| self.claims.contains_key(token) && self.is_first(*token))
+            && self.delayed.iter().all(is_first_claim)
     }
 
+    /// Queues the calling client for the lock `name`, or renews the claim that it already has.
     fn claim(
         &mut self,
         name: String,
@@ -303,7 +303,7 @@ impl Locks {
         context: &mut Context<'_, Event>,
     ) -> Result<Reply, Refusal> {
         let client = context.client().ok_or(Refusal::NoSession)?;
-        if name.len().max(owner.len()) > NAME_MAX {
+        if name.len() > NAME_MAX || owner.len() > NAME_MAX {
             return Err(Refusal::NameTooLong);
         }
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
@@ -345,7 +345,6 @@ impl Locks {
         Ok(self.renew(token, context))
     }
 
-    /// Returns the token of the calling client's claim on `name`.
     fn find(&self, name: String, context: &QueryContext) -> Option<u64> {
         self.clients.get(&(context.client()?, name)).copied()
     }
@@ -358,8 +357,8 @@ impl Locks {
         self.is_first(token) && !self.delayed.contains(&token)
     }
 
-    /// Decides whether the first claim in a queue is delayed. If not, it now holds the lock and the
-    /// caller must start its lease.
+    /// Delays the first claim in a queue while an earlier timeline's leases may be valid. Otherwise
+    /// the claim now holds the lock, and the caller must start its lease.
     fn update_delay(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if let Some(left) = remaining_delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
@@ -369,8 +368,8 @@ impl Locks {
         }
     }
 
-    /// Grants the lock to the first claim in its queue and notifies the client. If the claim is
-    /// delayed, its timer retries later.
+    /// Grants the lock to the first claim in its queue and notifies the client, unless the claim is
+    /// delayed.
     fn grant(&mut self, token: u64, context: &mut Context<'_, Event>) {
         self.update_delay(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
@@ -438,7 +437,7 @@ impl Locks {
         Reply::Locks(locks)
     }
 
-    /// Returns `None` if the lock has no holder yet.
+    /// Describes a lock for [`Request::List`], or returns `None` if it has no holder yet.
     fn describe(&self, name: &str, queue: &BTreeSet<u64>) -> Option<Lock> {
         let token = *queue.first()?;
         if self.delayed.contains(&token) {

@@ -26,8 +26,8 @@ pub const RESULT_BYTES_MAX: usize = 63 << 10;
 /// Maximum size of a string, blob or row, in bytes.
 pub const VALUE_BYTES_MAX: i32 = 1 << 20;
 
-/// VM steps between calls to the progress handler.
-const STEPS_PER_CHECK: i32 = 100;
+const STEPS_PER_PROGRESS_CHECK: i32 = 100;
+const ERROR_CHARS_MAX: usize = 1000;
 
 /// The replicated state: one database file.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -99,9 +99,11 @@ impl Database {
         request: &Request,
         context: &QueryContext,
     ) -> Result<(Rows, vfs::File), String> {
-        let stored = |number: u64| self.pages.get(&number.to_be_bytes());
-        let (result, file) = vfs::run(&stored, self.length, context, || transaction(request));
-        let rows = result.map_err(|error| explain(&*error))?;
+        let stored_page = |number: u64| self.pages.get(&number.to_be_bytes());
+        let (result, file) = vfs::run(&stored_page, self.length, context, || {
+            run_transaction(request)
+        });
+        let rows = result.map_err(|error| format_error(&*error))?;
         Ok((rows, file))
     }
 }
@@ -132,10 +134,12 @@ pub fn name() -> String {
             hash.update(option.as_bytes());
         }
     }
+
     format!("sqlite-{}-{:08x}", rusqlite::version(), hash.finalize())
 }
 
-fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
+/// Runs the request's statements in one transaction, and returns the rows of the last one.
+fn run_transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     let (sql, parameters, flags) = match request {
         Request::Read(sql, parameters) => (sql, parameters, OpenFlags::SQLITE_OPEN_READ_ONLY),
         Request::Write(sql, parameters) => (sql, parameters, OpenFlags::SQLITE_OPEN_READ_WRITE),
@@ -144,7 +148,7 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
         return Err("the SQL contains a zero byte: pass such a text as a parameter".into());
     }
 
-    let connection = begin(flags)?;
+    let connection = begin_transaction(flags)?;
     let mut result = Rows::default();
     let mut statements = Batch::new(&connection, sql);
     while let Some(mut statement) = statements.next()? {
@@ -165,7 +169,7 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
 }
 
 /// Opens a restricted connection and begins a transaction on it.
-fn begin(flags: OpenFlags) -> rusqlite::Result<Connection> {
+fn begin_transaction(flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags("main", flags)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
     // The request's files are thread-local, so worker threads couldn't reach them.
@@ -175,13 +179,14 @@ fn begin(flags: OpenFlags) -> rusqlite::Result<Connection> {
 
     let mut steps = 0;
     let is_exhausted = move || {
-        steps += STEPS_PER_CHECK;
+        steps += STEPS_PER_PROGRESS_CHECK;
         steps > STEPS_MAX
     };
-    connection.progress_handler(STEPS_PER_CHECK, Some(is_exhausted));
+    connection.progress_handler(STEPS_PER_PROGRESS_CHECK, Some(is_exhausted));
     Ok(connection)
 }
 
+/// Runs one statement and collects its rows, up to [`RESULT_BYTES_MAX`].
 fn run_statement(
     statement: &mut Statement<'_>,
     parameters: &[Value],
@@ -195,18 +200,18 @@ fn run_statement(
     let mut cursor = statement.query(rusqlite::params_from_iter(parameters))?;
 
     let mut rows = Vec::new();
-    let mut size = encode(&columns).len();
-    while size <= RESULT_BYTES_MAX
+    let mut encoded_len = encode(&columns).len();
+    while encoded_len <= RESULT_BYTES_MAX
         && let Some(row) = cursor.next()?
     {
         let row = (0..columns.len())
             .map(|column| row.get_ref(column).map(Value::from))
             .collect::<Result<Vec<_>, _>>()?;
-        size += encode(&row).len();
+        encoded_len += encode(&row).len();
         rows.push(row);
     }
 
-    if size > RESULT_BYTES_MAX {
+    if encoded_len > RESULT_BYTES_MAX {
         return Err(format!(
             "the result exceeds {RESULT_BYTES_MAX} bytes: select less, or use LIMIT"
         )
@@ -228,7 +233,8 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
         // ALTER TABLE runs this internally.
         "quick_check",
     ];
-    const INTERNALS: [&str; 4] = ["sqlite_stmt", "sqlite_memstat", "sqlite_dbpage", "bytecode"];
+    const INTERNAL_TABLES: [&str; 4] =
+        ["sqlite_stmt", "sqlite_memstat", "sqlite_dbpage", "bytecode"];
 
     let is_allowed = match context.action {
         AuthAction::Transaction { .. } | AuthAction::Attach { .. } | AuthAction::Detach { .. } => {
@@ -243,7 +249,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
         }
         AuthAction::Read { table_name, .. }
         | AuthAction::Insert { table_name }
-        | AuthAction::Update { table_name, .. } => !INTERNALS.contains(&table_name),
+        | AuthAction::Update { table_name, .. } => !INTERNAL_TABLES.contains(&table_name),
         _ => true,
     };
 
@@ -255,7 +261,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
 }
 
 /// Formats an error for the client. SQLite's own messages can quote values, so they're truncated.
-fn explain(error: &(dyn Error + 'static)) -> String {
+fn format_error(error: &(dyn Error + 'static)) -> String {
     let code = error
         .downcast_ref()
         .and_then(rusqlite::Error::sqlite_error_code);
@@ -268,7 +274,7 @@ fn explain(error: &(dyn Error + 'static)) -> String {
             vfs::WRITTEN_PAGES_MAX
         ),
         Some(ErrorCode::ReadOnly) => format!("{error}: send the request as a write"),
-        _ => error.to_string().chars().take(1000).collect(),
+        _ => error.to_string().chars().take(ERROR_CHARS_MAX).collect(),
     }
 }
 

@@ -21,7 +21,7 @@ struct Sql {
     client: ClientArgs,
 }
 
-fn sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
+fn run_sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
     let (class, request) = if read {
         (Class::Read, Request::Read(sql, Vec::new()))
     } else {
@@ -57,18 +57,18 @@ fn main() -> ExitCode {
         .suggest("sql \"SELECT datetime(), random()\"")
         .requests(|rng, _| {
             let key = vec![Value::Integer(rng.random_range(0..1000))];
-            let put = "CREATE TABLE IF NOT EXISTS demo (id INTEGER PRIMARY KEY, dice, at);
+            let upsert = "CREATE TABLE IF NOT EXISTS demo (id INTEGER PRIMARY KEY, dice, at);
             REPLACE INTO demo VALUES (?1, random(), datetime()) RETURNING *";
             if rng.random() {
                 Request::Read("SELECT * FROM demo WHERE id = ?1".to_owned(), key)
             } else {
-                Request::Write(put.to_owned(), key)
+                Request::Write(upsert.to_owned(), key)
             }
         });
 
     Program::new("hovercraft-sqlite")
         .about("A replicated SQLite database.")
         .app(app)
-        .command("sql", sql)
+        .command("sql", run_sql)
         .run()
 }

@@ -21,7 +21,6 @@ pub const PAGE: usize = 4096;
 pub const WRITTEN_PAGES_MAX: usize = 16 << 10;
 /// The Unix epoch as a Julian day number in milliseconds, which is how SQLite counts time.
 const UNIX_EPOCH_MS: i64 = 210_866_760_000_000;
-/// Index of the database in [`System::files`].
 const MAIN_DB: usize = 0;
 
 /// A file's in-memory state during a request.
@@ -97,8 +96,9 @@ pub fn run<T>(
     }
 }
 
-/// Runs a callback's body, turning a panic into an I/O error because it must not unwind through C.
-fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
+/// Runs the body of a VFS callback. A panic must not unwind through C, so it's saved for [`run`]
+/// and reported to SQLite as an I/O error.
+fn with_system(body: impl FnOnce(&mut System) -> c_int) -> c_int {
     SYSTEM.with_borrow_mut(|system| {
         let system = match system {
             Some(system) if system.panic.is_none() => system,
@@ -112,6 +112,7 @@ fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
 }
 
 impl System {
+    /// Returns a copy of a page, including this request's writes. Missing pages read as zeros.
     fn page(&self, file: usize, number: u64) -> Vec<u8> {
         if let Some(page) = self.files[file].written.get(&number) {
             return page.clone();
@@ -124,50 +125,54 @@ impl System {
         vec![0; PAGE]
     }
 
+    /// Fills `buffer` from `offset` up to the end of the file, and returns a SQLite result code.
     fn read(&self, file: usize, mut offset: u64, buffer: &mut [u8]) -> c_int {
         let available = self.files[file].length.saturating_sub(offset);
         let len = available.min(buffer.len() as u64) as usize;
-        let (mut rest, missing) = buffer.split_at_mut(len);
+        let (mut unfilled, past_eof) = buffer.split_at_mut(len);
 
-        while !rest.is_empty() {
-            let number = offset / PAGE as u64;
-            let start = offset as usize % PAGE;
-            let (part, tail) = rest.split_at_mut(rest.len().min(PAGE - start));
-            part.copy_from_slice(&self.page(file, number)[start..][..part.len()]);
-            offset += part.len() as u64;
-            rest = tail;
+        while !unfilled.is_empty() {
+            let page = self.page(file, offset / PAGE as u64);
+            let offset_in_page = offset as usize % PAGE;
+            let chunk_len = unfilled.len().min(PAGE - offset_in_page);
+
+            let (chunk, tail) = unfilled.split_at_mut(chunk_len);
+            chunk.copy_from_slice(&page[offset_in_page..][..chunk_len]);
+            offset += chunk_len as u64;
+            unfilled = tail;
         }
 
-        if missing.is_empty() {
+        if past_eof.is_empty() {
             SQLITE_OK
         } else {
             ffi::SQLITE_IOERR_SHORT_READ
         }
     }
 
-    fn write(&mut self, file: usize, mut offset: u64, mut rest: &[u8]) -> c_int {
-        while !rest.is_empty() {
-            let number = offset / PAGE as u64;
-            let start = offset as usize % PAGE;
-            if !self.files[file].written.contains_key(&number) {
+    /// Buffers a write page by page, and returns a SQLite result code.
+    fn write(&mut self, file: usize, mut offset: u64, mut data: &[u8]) -> c_int {
+        while !data.is_empty() {
+            let page_number = offset / PAGE as u64;
+            let offset_in_page = offset as usize % PAGE;
+            if !self.files[file].written.contains_key(&page_number) {
                 self.written_pages += 1;
             }
             if self.written_pages > WRITTEN_PAGES_MAX {
                 return ffi::SQLITE_FULL;
             }
 
-            let (part, tail) = rest.split_at(rest.len().min(PAGE - start));
-            let mut page = if part.len() == PAGE {
+            let (chunk, tail) = data.split_at(data.len().min(PAGE - offset_in_page));
+            let mut page = if chunk.len() == PAGE {
                 vec![0; PAGE]
             } else {
-                self.page(file, number)
+                self.page(file, page_number)
             };
-            page[start..][..part.len()].copy_from_slice(part);
+            page[offset_in_page..][..chunk.len()].copy_from_slice(chunk);
 
-            offset += part.len() as u64;
-            rest = tail;
+            offset += chunk.len() as u64;
+            data = tail;
             let file = &mut self.files[file];
-            file.written.insert(number, page);
+            file.written.insert(page_number, page);
             file.length = file.length.max(offset);
         }
         SQLITE_OK
@@ -201,8 +206,8 @@ fn install() {
         xDelete: Some(delete),
         xAccess: Some(access),
         xFullPathname: Some(full_path),
-        xRandomness: Some(seed),
-        xCurrentTimeInt64: Some(time),
+        xRandomness: Some(randomness),
+        xCurrentTimeInt64: Some(current_time),
         // SAFETY: the remaining fields are nullable pointers and optional functions, which SQLite
         // only needs for extensions and lock waits.
         ..unsafe { mem::zeroed() }
@@ -224,18 +229,18 @@ fn install() {
 /// replicated log.
 static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     iVersion: 1,
-    xClose: Some(zero),
+    xClose: Some(return_zero),
     xRead: Some(read),
     xWrite: Some(write),
     xTruncate: Some(truncate),
-    xSync: Some(ignore),
-    xFileSize: Some(length),
-    xLock: Some(ignore),
-    xUnlock: Some(ignore),
+    xSync: Some(no_op),
+    xFileSize: Some(file_size),
+    xLock: Some(no_op),
+    xUnlock: Some(no_op),
     xCheckReservedLock: Some(is_reserved),
-    xFileControl: Some(control),
-    xSectorSize: Some(zero),
-    xDeviceCharacteristics: Some(zero),
+    xFileControl: Some(file_control),
+    xSectorSize: Some(return_zero),
+    xDeviceCharacteristics: Some(return_zero),
     // SAFETY: the remaining fields are optional functions from later versions.
     ..unsafe { mem::zeroed() }
 };
@@ -245,9 +250,9 @@ unsafe extern "C" fn open(
     _: *const c_char,
     handle: *mut sqlite3_file,
     flags: c_int,
-    granted: *mut c_int,
+    out_flags: *mut c_int,
 ) -> c_int {
-    callback(|system| {
+    with_system(|system| {
         let file = if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
             MAIN_DB
         } else {
@@ -255,14 +260,14 @@ unsafe extern "C" fn open(
             system.files.len() - 1
         };
 
-        // SAFETY: `handle` points to `szOsFile` aligned bytes, and `granted` is null or writable.
+        // SAFETY: `handle` points to `szOsFile` aligned bytes, and `out_flags` is null or writable.
         unsafe {
             handle.cast::<Handle>().write(Handle {
                 base: sqlite3_file { pMethods: &METHODS },
                 file,
             });
-            if !granted.is_null() {
-                granted.write(flags);
+            if !out_flags.is_null() {
+                out_flags.write(flags);
             }
         }
         SQLITE_OK
@@ -282,7 +287,7 @@ unsafe extern "C" fn read(
         buffer.cast::<u8>().write_bytes(0, count as usize);
         slice::from_raw_parts_mut(buffer.cast(), count as usize)
     };
-    callback(|system| system.read(file, offset as u64, buffer))
+    with_system(|system| system.read(file, offset as u64, buffer))
 }
 
 unsafe extern "C" fn write(
@@ -295,35 +300,36 @@ unsafe extern "C" fn write(
     let file = unsafe { file_index(handle) };
     // SAFETY: `data` is `count` bytes long.
     let data = unsafe { slice::from_raw_parts(data.cast(), count as usize) };
-    callback(|system| system.write(file, offset as u64, data))
+    with_system(|system| system.write(file, offset as u64, data))
 }
 
 unsafe extern "C" fn truncate(handle: *mut sqlite3_file, length: i64) -> c_int {
     // SAFETY: SQLite only passes open handles.
     let file = unsafe { file_index(handle) };
-    callback(|system| {
+    with_system(|system| {
         system.files[file].length = length as u64;
         SQLITE_OK
     })
 }
 
-unsafe extern "C" fn length(handle: *mut sqlite3_file, length: *mut i64) -> c_int {
+unsafe extern "C" fn file_size(handle: *mut sqlite3_file, length: *mut i64) -> c_int {
     // SAFETY: SQLite only passes open handles.
     let file = unsafe { file_index(handle) };
     // SAFETY: SQLite passes a valid output pointer.
-    callback(|system| unsafe { write_output(length, system.files[file].length as i64) })
+    with_system(|system| unsafe { write_output(length, system.files[file].length as i64) })
 }
 
-unsafe extern "C" fn time(_: *mut sqlite3_vfs, now: *mut i64) -> c_int {
-    callback(|system| {
+unsafe extern "C" fn current_time(_: *mut sqlite3_vfs, now: *mut i64) -> c_int {
+    with_system(|system| {
         let unix_ms = (system.context.wall_clock().as_nanos() / 1_000_000) as i64;
         // SAFETY: SQLite passes a valid output pointer.
         unsafe { write_output(now, UNIX_EPOCH_MS + unix_ms) }
     })
 }
 
-unsafe extern "C" fn seed(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char) -> c_int {
-    callback(|system| {
+/// Fills `buffer` by repeating the request's seed, so that `random()` is the same on every node.
+unsafe extern "C" fn randomness(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char) -> c_int {
+    with_system(|system| {
         let seed = system.context.seed().to_le_bytes();
         for offset in 0..count as usize {
             // SAFETY: the buffer is `count` bytes long.
@@ -378,16 +384,16 @@ extern "C" fn delete(_: *mut sqlite3_vfs, _: *const c_char, _: c_int) -> c_int {
     SQLITE_OK
 }
 
-extern "C" fn control(_: *mut sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
+extern "C" fn file_control(_: *mut sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
     ffi::SQLITE_NOTFOUND
 }
 
-extern "C" fn ignore(_: *mut sqlite3_file, _: c_int) -> c_int {
+extern "C" fn no_op(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
 
 /// Zero means success for `xClose`, the default for `xSectorSize`, and no special features for
 /// `xDeviceCharacteristics`.
-extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
+extern "C" fn return_zero(_: *mut sqlite3_file) -> c_int {
     0
 }

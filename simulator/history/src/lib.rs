@@ -75,32 +75,21 @@ impl<I, O> History<I, O> {
         Ticket(self.slots.len() - 1)
     }
 
-    /// Records an operation's reply.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the operation already has an outcome, or was invoked after `now`.
+    /// Records an operation's reply. Panics if it already has an outcome, or was invoked after
+    /// `now`.
     pub fn ret(&mut self, ticket: Ticket, now: Instant, output: O) {
         self.complete(ticket, now).output = Some(output);
     }
 
-    /// Records that an operation executed but its reply was lost.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the operation already has an outcome, or was invoked after `now`.
+    /// Like [`ret`](Self::ret), for an operation that executed but whose reply was lost.
     pub fn executed(&mut self, ticket: Ticket, now: Instant) {
         self.complete(ticket, now);
     }
 
-    /// Records that an operation wasn't executed and never will be.
+    /// Records that a pending operation wasn't executed and never will be.
     ///
     /// Don't use this after a timeout or a DROP, because the operation may still execute. See
     /// docs/internals/protocol/flow-control.md.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the operation already has an outcome.
     pub fn not_executed(&mut self, ticket: Ticket) {
         let slot = &mut self.slots[ticket.0];
         assert!(
@@ -123,18 +112,18 @@ impl<I, O> History<I, O> {
 
     /// Maps tickets to indices into [`History::operations`], skipping those that weren't executed.
     pub(crate) fn indices(&self, tickets: &[Ticket]) -> Vec<usize> {
-        let mut indices = vec![None; self.slots.len()];
-        let executed = indices
-            .iter_mut()
-            .zip(&self.slots)
-            .filter(|(_, slot)| slot.is_some());
-        for (next, (index, _)) in executed.enumerate() {
-            *index = Some(next);
+        let mut index_by_ticket = vec![None; self.slots.len()];
+        let mut next_index = 0;
+        for (ticket, slot) in self.slots.iter().enumerate() {
+            if slot.is_some() {
+                index_by_ticket[ticket] = Some(next_index);
+                next_index += 1;
+            }
         }
 
         tickets
             .iter()
-            .filter_map(|ticket| indices[ticket.0])
+            .filter_map(|ticket| index_by_ticket[ticket.0])
             .collect()
     }
 

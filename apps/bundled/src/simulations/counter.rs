@@ -10,6 +10,7 @@ pub(crate) fn simulation() -> Simulation {
         Request::Get => 0,
         Request::Add(amount) => amount,
     };
+
     check(Counter::default)
         // Random amounts make it possible to tell which additions a sum includes.
         .requests(|rng, _| {

@@ -17,80 +17,79 @@ const COUNTERS: &str = "counter/";
 const EXPIRING: &str = "expiring/";
 const VALUES: &str = "value/";
 
-/// Keys per prefix. Kept small to provoke conflicts.
-const KEYS: u32 = 3;
+/// Kept small to provoke conflicts.
+const KEYS_PER_PREFIX: u32 = 3;
 /// Short enough that most values expire while faults are still being injected.
 const TTL_MAX_MS: u64 = 200;
 
 pub(crate) fn simulation() -> Simulation {
     check(Kv::default)
-        .requests(|rng, client| request(rng, client).encode())
+        .requests(|rng, client| random_request(rng, client).encode())
         .describe(describe_request, describe_response)
-        .model_by_part::<KeyModel, Bytes>(modelled, |response| checked::reply(&response).ok())
+        .model_by_part::<KeyModel, Bytes>(to_model_op, |response| checked::reply(&response).ok())
         .into()
 }
 
-fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
-    let any_kind = [COUNTERS, EXPIRING, VALUES][rng.random_range(0..3)];
+fn random_request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
+    let any_prefix = [COUNTERS, EXPIRING, VALUES][rng.random_range(0..3)];
     match rng.random_range(0..100) {
         0..30 => Request::Get {
-            key: key(any_kind, rng),
+            key: random_key(any_prefix, rng),
         },
         30..45 => Request::Set {
-            key: key(VALUES, rng),
-            value: value(rng),
+            key: random_key(VALUES, rng),
+            value: random_value(rng),
         },
         45..55 => Request::Cas {
-            key: key(VALUES, rng),
-            expect: last_seen(client),
-            new: value(rng),
+            key: random_key(VALUES, rng),
+            expect: last_seen_value(client),
+            new: random_value(rng),
         },
         55..70 => Request::Incr {
-            key: key(COUNTERS, rng),
+            key: random_key(COUNTERS, rng),
             delta: rng.random_range(1..1 << 32),
         },
         70..80 => {
             let ttl = Duration::from_millis(rng.random_range(1..=TTL_MAX_MS));
             Request::SetFor {
-                key: key(EXPIRING, rng),
-                value: value(rng),
+                key: random_key(EXPIRING, rng),
+                value: random_value(rng),
                 ttl,
             }
         }
         80..85 => Request::Del {
-            key: key(any_kind, rng),
+            key: random_key(any_prefix, rng),
         },
         85..95 => Request::Scan {
-            start: key(any_kind, rng),
+            start: random_key(any_prefix, rng),
             end: None,
             limit: rng.random_range(1..=5),
         },
         95..98 => Request::Watch {
-            prefix: any_kind.into(),
+            prefix: any_prefix.into(),
         },
         _ => Request::Quota { bytes: None },
     }
 }
 
-fn key(prefix: &str, rng: &mut SmallRng) -> Bytes {
-    format!("{prefix}{}", rng.random_range(0..KEYS)).into()
+fn random_key(prefix: &str, rng: &mut SmallRng) -> Bytes {
+    format!("{prefix}{}", rng.random_range(0..KEYS_PER_PREFIX)).into()
 }
 
 /// Generates a practically unique value, so that a read identifies the write it observed.
-fn value(rng: &mut SmallRng) -> Bytes {
+fn random_value(rng: &mut SmallRng) -> Bytes {
     format!("{:08x}", rng.random::<u32>()).into()
 }
 
 /// Returns the value in the client's last reply, which gives a swap a chance to succeed.
-fn last_seen(client: &SimulatedClient) -> Option<Bytes> {
+fn last_seen_value(client: &SimulatedClient) -> Option<Bytes> {
     match Response::decode(client.last_reply_bytes()?).ok()? {
         Response::Value(value) | Response::Mismatch(value) => value,
         _ => None,
     }
 }
 
-/// Translates a request for the model, or returns `None` if the model doesn't cover it.
-fn modelled(request: Bytes) -> Option<(Bytes, KeyOp)> {
+fn to_model_op(request: Bytes) -> Option<(Bytes, KeyOp)> {
     match checked::operation(&request).ok()? {
         Op::Key { key, op } if !key.starts_with(EXPIRING.as_bytes()) => Some((key, op)),
         _ => None,

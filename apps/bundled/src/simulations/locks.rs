@@ -9,21 +9,21 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 /// Kept small to provoke contention.
-const LOCKS: u32 = 2;
+const LOCK_COUNT: u32 = 2;
 
 pub(crate) fn simulation() -> Simulation {
     check(Locks::default)
-        .requests(request)
+        .requests(random_request)
         .invariant(Locks::is_consistent)
         .model_by_part::<Fencing, String>(
-            |request| Some((lock_of(request)?, ())),
-            |reply| Some(token_in(&reply)),
+            |request| Some((lock_name(request)?, ())),
+            |reply| Some(fencing_token(&reply)),
         )
         .into()
 }
 
-fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
-    let name = format!("lock-{}", rng.random_range(0..LOCKS));
+fn random_request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
+    let name = format!("lock-{}", rng.random_range(0..LOCK_COUNT));
     match rng.random_range(0..100) {
         0..40 => Request::Claim {
             name,
@@ -39,7 +39,7 @@ fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
     }
 }
 
-fn lock_of(request: Request) -> Option<String> {
+fn lock_name(request: Request) -> Option<String> {
     match request {
         Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } => {
             Some(name)
@@ -48,7 +48,7 @@ fn lock_of(request: Request) -> Option<String> {
     }
 }
 
-fn token_in(reply: &Reply) -> Option<u64> {
+fn fencing_token(reply: &Reply) -> Option<u64> {
     match reply {
         Reply::Held { token } => Some(*token),
         _ => None,

@@ -12,11 +12,13 @@ use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
 use hovercraft_measure::popularity::{Popularity, THETA_DEFAULT};
 use rand::RngCore;
 
-/// The key of record 0, which is the template for all others.
-const KEY: [u8; 16] = *b"user000000000000";
+const KEY_TEMPLATE: [u8; 16] = *b"user000000000000";
+const KEY_PREFIX_LEN: usize = "user".len();
+const YCSB_VALUE_LEN: usize = 1000;
+const SET_BUFFER_CAPACITY: usize = 16 << 10;
 const TTL: Duration = Duration::from_secs(5);
 /// First record of `kv-expiring`, chosen so that it never expires another workload's records.
-const FIRST_EXPIRING: u64 = 900_000_000_000;
+const FIRST_EXPIRING_RECORD: u64 = 900_000_000_000;
 
 pub(crate) struct KvLoad {
     name: &'static str,
@@ -43,6 +45,7 @@ impl KvLoad {
             about,
             mix: KvMix::Ycsb(ycsb),
         };
+
         vec![
             Self {
                 name: "kv",
@@ -83,7 +86,7 @@ impl KvLoad {
 
     fn value_len(&self, options: &WorkloadOptions) -> usize {
         match self.mix {
-            KvMix::Ycsb(_) => options.value_size.unwrap_or(1000),
+            KvMix::Ycsb(_) => options.value_size.unwrap_or(YCSB_VALUE_LEN),
             KvMix::Plain(_) | KvMix::Expiring => options.value_len(),
         }
     }
@@ -114,15 +117,15 @@ impl Workload for KvLoad {
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        let plain = Mix {
+        let plain_mix = Mix {
             read: options.reads,
             update: 1.0 - options.reads,
             ..Mix::default()
         };
         let (mix, popularity) = match self.mix {
             KvMix::Ycsb(ycsb) => (ycsb.mix(), ycsb.popularity()),
-            KvMix::Plain(popularity) => (plain, popularity),
-            KvMix::Expiring => (plain, Popularity::Uniform),
+            KvMix::Plain(popularity) => (plain_mix, popularity),
+            KvMix::Expiring => (plain_mix, Popularity::Uniform),
         };
         let operations = Operations::new(
             mix,
@@ -134,13 +137,13 @@ impl Workload for KvLoad {
         );
 
         let (first_record, ttl) = match self.mix {
-            KvMix::Expiring => (FIRST_EXPIRING, Some(TTL)),
+            KvMix::Expiring => (FIRST_EXPIRING_RECORD, Some(TTL)),
             KvMix::Plain(_) | KvMix::Ycsb(_) => (0, None),
         };
         Box::new(KvRequests {
             operations,
             first_record,
-            sets: SetEncoder::new(self.value_len(options), ttl),
+            set_encoder: SetEncoder::new(self.value_len(options), ttl),
         })
     }
 
@@ -148,10 +151,11 @@ impl Workload for KvLoad {
         if matches!(self.mix, KvMix::Expiring) {
             return None;
         }
-        Some(Box::new(Fill {
-            next: part.number,
+
+        Some(Box::new(FillRequests {
+            next_record: part.number,
             step: part.parts,
-            sets: SetEncoder::new(self.value_len(options), None),
+            set_encoder: SetEncoder::new(self.value_len(options), None),
         }))
     }
 
@@ -171,20 +175,19 @@ impl Workload for KvLoad {
 
 struct KvRequests {
     operations: Operations,
-    /// Offset added to each record number.
     first_record: u64,
-    sets: SetEncoder,
+    set_encoder: SetEncoder,
 }
 
 impl KvRequests {
-    fn get(&self, record: u64) -> Bytes {
+    fn encode_get(&self, record: u64) -> Bytes {
         let key = key(self.first_record + record);
         kv::Request::Get { key }.encode()
     }
 
-    fn set(&mut self, record: u64) -> Bytes {
+    fn encode_set(&mut self, record: u64) -> Bytes {
         let rng = self.operations.rng();
-        self.sets
+        self.set_encoder
             .encode(self.first_record + record, |value| rng.fill_bytes(value))
     }
 }
@@ -198,8 +201,8 @@ impl Requests for KvRequests {
         };
 
         match self.operations.draw() {
-            Operation::Read(record) => single(Class::Read, self.get(record)),
-            Operation::Write(record) => single(Class::Write, self.set(record)),
+            Operation::Read(record) => single(Class::Read, self.encode_get(record)),
+            Operation::Write(record) => single(Class::Write, self.encode_set(record)),
             Operation::Scan(record, limit) => {
                 let scan = kv::Request::Scan {
                     start: key(record),
@@ -210,8 +213,8 @@ impl Requests for KvRequests {
             }
             Operation::ReadModifyWrite(record) => Request {
                 class: Class::Read,
-                body: self.get(record),
-                then: Some((Class::Write, self.set(record))),
+                body: self.encode_get(record),
+                then: Some((Class::Write, self.encode_set(record))),
             },
         }
     }
@@ -219,19 +222,19 @@ impl Requests for KvRequests {
 
 /// Encodes `Set` requests by patching the key and value into a copy of a template.
 ///
-/// The copies share one allocation to save CPU time, since the load generator may compete with the
-/// nodes for cores.
+/// The copies share one allocation, since the load generator may compete with the nodes for CPU
+/// time.
 struct SetEncoder {
     template: Bytes,
     buffer: BytesMut,
     key_offset: usize,
-    value: Range<usize>,
+    value_range: Range<usize>,
 }
 
 impl SetEncoder {
     fn new(value_len: usize, ttl: Option<Duration>) -> Self {
-        let encode = |key: Bytes, byte| {
-            let value = vec![byte; value_len].into();
+        let encode = |key: Bytes, fill_byte| {
+            let value = vec![fill_byte; value_len].into();
             let request = match ttl {
                 Some(ttl) => kv::Request::SetFor { key, value, ttl },
                 None => kv::Request::Set { key, value },
@@ -248,37 +251,41 @@ impl SetEncoder {
                 .take_while(|(a, b)| *a == b)
                 .count()
         };
-        let key_offset = first_difference(encode(vec![0; KEY.len()].into(), 0));
+        let key_offset = first_difference(encode(vec![0; KEY_TEMPLATE.len()].into(), 0));
         let value_offset = first_difference(encode(key(0), 1));
 
         Self {
             template,
-            buffer: BytesMut::with_capacity(16 << 10),
+            buffer: BytesMut::with_capacity(SET_BUFFER_CAPACITY),
             key_offset,
-            value: value_offset..value_offset + value_len,
+            value_range: value_offset..value_offset + value_len,
         }
     }
 
-    fn encode(&mut self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
-        let set = &mut self.buffer;
-        set.extend_from_slice(&self.template);
-        write_record_number(&mut set[self.key_offset..][..KEY.len()], record);
-        fill(&mut set[self.value.clone()]);
-        set.split().freeze()
+    fn encode(&mut self, record: u64, fill_value: impl FnOnce(&mut [u8])) -> Bytes {
+        let request = &mut self.buffer;
+        request.extend_from_slice(&self.template);
+
+        let key = &mut request[self.key_offset..][..KEY_TEMPLATE.len()];
+        write_record_number(key, record);
+        fill_value(&mut request[self.value_range.clone()]);
+
+        request.split().freeze()
     }
 }
 
-/// Writes one load thread's share of the initial records.
-struct Fill {
-    next: u64,
+struct FillRequests {
+    next_record: u64,
     step: u64,
-    sets: SetEncoder,
+    set_encoder: SetEncoder,
 }
 
-impl Requests for Fill {
+impl Requests for FillRequests {
     fn draw(&mut self) -> Request {
-        let body = self.sets.encode(self.next, |value| value.fill(0x5a));
-        self.next += self.step;
+        let body = self
+            .set_encoder
+            .encode(self.next_record, |value| value.fill(0x5a));
+        self.next_record += self.step;
         Request {
             class: Class::Write,
             body,
@@ -289,15 +296,15 @@ impl Requests for Fill {
 
 /// Keys sort by record number, so a scan returns neighbouring records.
 fn key(record: u64) -> Bytes {
-    let mut key = KEY;
+    let mut key = KEY_TEMPLATE;
     write_record_number(&mut key, record);
     Bytes::copy_from_slice(&key)
 }
 
-/// Writes `record` in decimal at the end of `key`, a copy of [`KEY`]. `format!` would cost as much
-/// CPU time as the client's entire protocol code.
+/// Writes `record` in decimal at the end of a zero-padded key. `format!` would cost as much CPU
+/// time as the client's entire protocol code.
 fn write_record_number(key: &mut [u8], mut record: u64) {
-    for digit in key[4..].iter_mut().rev() {
+    for digit in key[KEY_PREFIX_LEN..].iter_mut().rev() {
         *digit = b'0' + (record % 10) as u8;
         record /= 10;
         if record == 0 {

@@ -8,8 +8,7 @@ use hovercraft_measure::tcp::RequestProtocol;
 
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;
-/// Maximum records per scan.
-const SCAN_MAX: u64 = 10;
+const SCAN_RECORDS_MAX: u64 = 10;
 /// Fields per YCSB-E record.
 const FIELDS: usize = 10;
 
@@ -92,12 +91,12 @@ impl Workload {
 pub struct Load {
     workload: Workload,
     operations: Operations,
-    waits: bool,
+    wait_for_replica: bool,
 }
 
 impl Load {
-    /// Creates the load. If `waits` is set, every write is followed by `WAIT 1`.
-    pub fn new(workload: Workload, waits: bool) -> Self {
+    /// Creates the load. If `wait_for_replica` is set, every write is followed by `WAIT 1`.
+    pub fn new(workload: Workload, wait_for_replica: bool) -> Self {
         let (mix, popularity) = match workload.ycsb() {
             Some(ycsb) => (ycsb.mix(), ycsb.popularity()),
             None => {
@@ -111,7 +110,7 @@ impl Load {
         Self {
             workload,
             operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1),
-            waits,
+            wait_for_replica,
         }
     }
 
@@ -120,17 +119,19 @@ impl Load {
             Workload::Set => format!("SET key{record} {record:024}"),
             Workload::E => {
                 let value = "y".repeat(RECORD_LEN / FIELDS);
-                (1..=FIELDS).fold(format!("HSET post{record}"), |command, field| {
-                    format!("{command} field{field} {value}")
-                })
+                let mut command = format!("HSET post{record}");
+                for field in 1..=FIELDS {
+                    command = format!("{command} field{field} {value}");
+                }
+                command
             }
             Workload::Range => format!("ZADD records {record} {record}{}", "y".repeat(RECORD_LEN)),
             _ => format!("HSET user{record} field {}", "y".repeat(RECORD_LEN)),
         };
-        encode(&command, out);
+        encode_command(&command, out);
 
-        if self.waits {
-            encode("WAIT 1 0", out);
+        if self.wait_for_replica {
+            encode_command("WAIT 1 0", out);
         }
     }
 }
@@ -138,46 +139,48 @@ impl Load {
 impl RequestProtocol for Load {
     fn request(&mut self, out: &mut Vec<u8>) {
         match self.operations.draw() {
-            Operation::Read(record) => encode(&format!("HGET user{record} field"), out),
+            Operation::Read(record) => encode_command(&format!("HGET user{record} field"), out),
             Operation::Scan(first, count) => {
                 let scan = match self.workload {
                     Workload::E => "FCALL_RO scan 0",
                     _ => "ZRANGE records",
                 };
-                let last = first + count % SCAN_MAX;
-                encode(&format!("{scan} {first} {last}"), out);
+                let last = first + count % SCAN_RECORDS_MAX;
+                encode_command(&format!("{scan} {first} {last}"), out);
             }
             Operation::Write(record) => self.encode_write(record, out),
             Operation::ReadModifyWrite(record) => {
-                encode(&format!("HMGET user{record} field"), out);
+                encode_command(&format!("HMGET user{record} field"), out);
                 self.encode_write(record, out);
             }
         }
     }
 
-    /// Counting lines is enough to detect a complete reply, because no record contains a line
-    /// break.
+    /// Returns whether `bytes` is a complete RESP reply. Counting lines is enough, because no
+    /// record contains a line break.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let Some((first, _)) = text.split_once('\r') else {
             return Ok(false);
         };
 
-        let write_lines = if self.waits { 2 } else { 1 };
-        let lines = match first.split_at_checked(1) {
+        // A bulk string takes two lines: its length and its contents.
+        let write_lines = if self.wait_for_replica { 2 } else { 1 };
+        let expected_lines = match first.split_at_checked(1) {
             Some(("+" | ":", _)) => write_lines,
-            Some(("$", "-1")) => 1,
+            Some(("$", "-1")) => 1, // Nil.
             Some(("$", _)) => 2,
+            // A read-modify-write: an array of one bulk string, then the write's reply.
             Some(("*", _)) if self.workload == Workload::F => 3 + write_lines,
             Some(("*", count)) => 1 + 2 * count.parse().unwrap_or(0),
             _ => return Err(format!("unexpected reply from the server: {first}")),
         };
-        Ok(text.matches('\n').count() >= lines)
+        Ok(text.matches('\n').count() >= expected_lines)
     }
 }
 
 /// Appends a space-separated command to `out` as a RESP array.
-fn encode(command: &str, out: &mut Vec<u8>) {
+fn encode_command(command: &str, out: &mut Vec<u8>) {
     _ = write!(out, "*{}\r\n", command.split(' ').count());
     for word in command.split(' ') {
         _ = write!(out, "${}\r\n{word}\r\n", word.len());

@@ -69,9 +69,9 @@ struct SyntheticRequests {
 impl Requests for SyntheticRequests {
     fn draw(&mut self) -> Request {
         let write = self.rng.random::<f64>() >= self.options.reads;
-        let us = self.options.service_time.draw(&mut self.rng);
-        self.label = self.options.service_time.class_of(us);
-        let cpu_ns = (us * 1e3).round() as u32;
+        let service_time_us = self.options.service_time.draw(&mut self.rng);
+        self.label = self.options.service_time.class_of(service_time_us);
+        let cpu_ns = (service_time_us * 1e3).round() as u32;
         let partition = self.rng.random_range(0..64);
 
         let request = synthetic::Request {

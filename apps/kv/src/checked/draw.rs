@@ -1,5 +1,3 @@
-//! Generates random operations.
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -28,7 +26,6 @@ pub(super) enum KeyKind {
     Register,
 }
 
-/// The last value that a client saw in each register.
 #[derive(Clone, Debug)]
 pub(super) struct Seen {
     values: BTreeMap<Bytes, Option<Bytes>>,
@@ -64,42 +61,37 @@ impl Seen {
 }
 
 impl Shares {
-    /// Generates an operation. `key` picks a key of the given kind, and `fresh` creates a unique
-    /// value.
     pub(super) fn draw(
         &self,
         rng: &mut SmallRng,
         seen: &Seen,
-        key: impl FnOnce(&mut SmallRng, KeyKind) -> Bytes,
-        fresh: impl FnOnce(&mut SmallRng) -> Bytes,
+        pick_key: impl FnOnce(&mut SmallRng, KeyKind) -> Bytes,
+        unique_value: impl FnOnce(&mut SmallRng) -> Bytes,
     ) -> Op {
-        let Self {
-            incr,
-            count,
-            set,
-            cas,
-            del,
-        } = *self;
+        let incr_end = self.incr;
+        let count_end = incr_end + self.count;
+        let set_end = count_end + self.set;
+        let cas_end = set_end + self.cas;
+        let del_end = cas_end + self.del;
 
         let roll = rng.random_range(0..100);
-        let counters = incr + count;
-        let kind = if roll < counters {
+        let kind = if roll < count_end {
             KeyKind::Counter
         } else {
             KeyKind::Register
         };
-        let key = key(rng, kind);
+        let key = pick_key(rng, kind);
 
-        if roll < incr {
+        if roll < incr_end {
             Op::incr(key, 1)
-        } else if roll < counters {
+        } else if roll < count_end {
             Op::get(key)
-        } else if roll < counters + set {
-            Op::set(key, fresh(rng))
-        } else if roll < counters + set + cas {
+        } else if roll < set_end {
+            Op::set(key, unique_value(rng))
+        } else if roll < cas_end {
             let expected = seen.values.get(&key).cloned().flatten();
-            Op::cas(key, expected, fresh(rng))
-        } else if roll < counters + set + cas + del {
+            Op::cas(key, expected, unique_value(rng))
+        } else if roll < del_end {
             Op::del(key)
         } else {
             Op::get(key)

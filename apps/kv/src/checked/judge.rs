@@ -55,18 +55,21 @@ pub struct Finding {
 
 /// Checks a history, which must end with a read of every key.
 pub fn judge(history: &KvHistory) -> Findings {
-    let mut parts: BTreeMap<&Bytes, Vec<_>> = BTreeMap::new();
+    let mut operations_by_key: BTreeMap<&Bytes, Vec<_>> = BTreeMap::new();
     for operation in history.operations() {
         if let Op::Key { key, .. } = &operation.input {
-            parts.entry(key).or_default().push(operation.clone());
+            operations_by_key
+                .entry(key)
+                .or_default()
+                .push(operation.clone());
         }
     }
 
     let mut findings = Findings {
-        keys: parts.len() as u64,
+        keys: operations_by_key.len() as u64,
         ..Findings::default()
     };
-    for (key, operations) in parts {
+    for (key, operations) in operations_by_key {
         findings.judge_key(key, &operations.into_iter().collect());
     }
     findings
@@ -88,35 +91,38 @@ impl Findings {
         self.settled.extend(other.settled);
     }
 
-    fn judge_key(&mut self, key: &Bytes, part: &KvHistory) {
-        let mut problems = Vec::new();
-        self.operations += part.operations().count() as u64;
-        self.unknown += part.unknown_count() as u64;
-        self.acknowledged_writes += part
-            .operations()
-            .filter(|operation| operation.ret.is_some() && !is_read(&operation.input))
-            .count() as u64;
+    fn judge_key(&mut self, key: &Bytes, history: &KvHistory) {
+        let writes = || {
+            history
+                .operations()
+                .filter(|operation| !is_read(&operation.input))
+        };
+        self.operations += history.operations().count() as u64;
+        self.unknown += history.unknown_count() as u64;
+        self.acknowledged_writes += writes().filter(|write| write.ret.is_some()).count() as u64;
 
-        let final_reply = part
+        let mut problems = Vec::new();
+        let final_reply = history
             .operations()
             .max_by_key(|operation| operation.call)
             .and_then(|last| last.output.clone());
-        if let Some(Ret::Value(value)) = final_reply {
-            if part.operations().any(|operation| is_incr(&operation.input)) {
-                problems.extend(self.check_counter(key, part, value.as_ref()));
+        if let Some(Ret::Value(final_value)) = final_reply {
+            let is_counter = history
+                .operations()
+                .any(|operation| is_incr(&operation.input));
+            if is_counter {
+                problems.extend(self.check_counter(key, history, final_value.as_ref()));
             }
 
-            let has_pending_write = part
-                .operations()
-                .any(|operation| operation.ret.is_none() && !is_read(&operation.input));
+            let has_pending_write = writes().any(|write| write.ret.is_none());
             if !has_pending_write {
-                self.settled.insert(key.clone(), value);
+                self.settled.insert(key.clone(), final_value);
             }
         } else {
             problems.push("the final read got no reply".to_owned());
         }
 
-        let verdict = kv::check(part, BUDGET_DEFAULT).verdict;
+        let verdict = kv::check(history, BUDGET_DEFAULT).verdict;
         match verdict {
             Verdict::Linearizable => {}
             Verdict::NotLinearizable(_) => {
@@ -124,13 +130,13 @@ impl Findings {
                 problems.push(verdict.to_string());
             }
             Verdict::Undecided(_) => {
-                let finding = finding(key, &verdict.to_string(), part);
+                let finding = make_finding(key, &verdict.to_string(), history);
                 self.undecided.push(finding);
             }
         }
 
         if !problems.is_empty() {
-            let finding = finding(key, &problems.join("; "), part);
+            let finding = make_finding(key, &problems.join("; "), history);
             self.violations.push(finding);
         }
     }
@@ -139,20 +145,20 @@ impl Findings {
     fn check_counter(
         &mut self,
         key: &Bytes,
-        part: &KvHistory,
+        history: &KvHistory,
         final_value: Option<&Bytes>,
     ) -> Option<String> {
         let value = final_value.map_or(&b"0"[..], |value| value);
-        let Ok(Ok(last)) = str::from_utf8(value).map(str::parse) else {
+        let Ok(Ok(final_count)) = str::from_utf8(value).map(str::parse) else {
             let value = value.escape_ascii();
             return Some(format!("the counter's value is not a number: {value}"));
         };
-        let increments = match kv::increments(part, key) {
+        let increments = match kv::increments(history, key) {
             Ok(increments) => increments,
             Err(error) => return Some(error.to_string()),
         };
 
-        let totals = Totals::new(0, last, increments);
+        let totals = Totals::new(0, final_count, increments);
         self.increments += u64::try_from(totals.acknowledged).unwrap_or(0);
         self.lost += totals.lost_acknowledged;
         self.doubled += totals.duplicated;
@@ -164,8 +170,7 @@ impl From<Findings> for Judgement {
     fn from(findings: Findings) -> Self {
         let is_refuted = findings.not_linearizable > 0;
         let is_undecided = !findings.undecided.is_empty();
-        // Report a proven violation in preference to an undecided key.
-        let first = findings
+        let first_finding = findings
             .violations
             .into_iter()
             .chain(findings.undecided)
@@ -179,7 +184,7 @@ impl From<Findings> for Judgement {
             counted: "increment",
             parts: findings.keys as usize,
             parts_name: "keys",
-            reason: first.map(|finding| finding.what),
+            reason: first_finding.map(|finding| finding.what),
         }
     }
 }
@@ -198,17 +203,17 @@ fn is_incr(op: &Op) -> bool {
     )
 }
 
-fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
+fn make_finding(key: &Bytes, what: &str, key_history: &KvHistory) -> Finding {
     let mut history = String::new();
-    for operation in part.operations() {
-        let ret = operation
+    for operation in key_history.operations() {
+        let returned_at = operation
             .ret
             .map_or_else(|| "?".to_owned(), |ret| ret.as_nanos().to_string());
         _ = writeln!(
             history,
             "{:>15} {:>15} client {} {:?} -> {:?}",
             operation.call.as_nanos(),
-            ret,
+            returned_at,
             operation.client,
             operation.input,
             operation.output

@@ -20,8 +20,7 @@ const REGISTERS_MIN: usize = 8;
 /// With much more concurrency per key, the checker would have too many orders to try.
 const IN_FLIGHT_PER_REGISTER: usize = 4;
 const REGISTERS_PER_COUNTER: usize = 2;
-/// Operations per [short-lived key](Mix::short_lived_keys).
-const SHORT_LIFE: u64 = 2;
+const OPERATIONS_PER_SHORT_LIVED_KEY: u64 = 2;
 
 /// The parameters of a [`Load`].
 ///
@@ -39,8 +38,7 @@ pub struct Mix {
     pub registers: usize,
     /// Operations on a key before it's replaced.
     pub operations_per_key: u64,
-    /// How many keys each register or counter starts with that are replaced after only two
-    /// operations.
+    /// How many of the first keys of each register or counter last for only two operations.
     pub short_lived_keys: u64,
     /// Percentage of values padded by 1 to 6 kB, which usually takes more than one packet.
     pub long_value_percent: u32,
@@ -51,9 +49,8 @@ pub struct Mix {
 pub struct Load {
     mix: Mix,
     /// Operations so far on each register, across all of its keys.
-    registers: Vec<AtomicU64>,
-    /// Likewise for each counter.
-    counters: Vec<AtomicU64>,
+    register_uses: Vec<AtomicU64>,
+    counter_uses: Vec<AtomicU64>,
 }
 
 struct Client<'a> {
@@ -65,10 +62,10 @@ struct Client<'a> {
 
 impl From<Mix> for Load {
     fn from(mix: Mix) -> Self {
-        let slots = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
+        let zeroed = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
         Self {
-            registers: slots(mix.registers),
-            counters: slots(mix.registers / REGISTERS_PER_COUNTER),
+            register_uses: zeroed(mix.registers),
+            counter_uses: zeroed(mix.registers / REGISTERS_PER_COUNTER),
             mix,
         }
     }
@@ -94,17 +91,17 @@ impl Load {
         })
     }
 
-    /// Picks a random register or counter and returns its current key.
-    fn key(&self, rng: &mut SmallRng, kind: KeyKind) -> Bytes {
-        let (name, slots) = match kind {
-            KeyKind::Counter => ("counter", &self.counters),
-            KeyKind::Register => ("key", &self.registers),
+    fn pick_key(&self, rng: &mut SmallRng, kind: KeyKind) -> Bytes {
+        let (name, use_counts) = match kind {
+            KeyKind::Counter => ("counter", &self.counter_uses),
+            KeyKind::Register => ("key", &self.register_uses),
         };
+        let slot = rng.random_range(0..use_counts.len());
+        let uses = use_counts[slot].fetch_add(1, Ordering::Relaxed);
 
-        let slot = rng.random_range(0..slots.len());
-        let uses = slots[slot].fetch_add(1, Ordering::Relaxed);
-        let short_lived = (uses / SHORT_LIFE).min(self.mix.short_lived_keys);
-        let generation = short_lived + uses / self.mix.operations_per_key;
+        // The generation counts how many times the slot has moved to a new key.
+        let early_moves = (uses / OPERATIONS_PER_SHORT_LIVED_KEY).min(self.mix.short_lived_keys);
+        let generation = early_moves + uses / self.mix.operations_per_key;
         format!("{}{name}-{slot}-{generation:04}", self.mix.prefix).into()
     }
 }
@@ -116,7 +113,7 @@ impl CheckedLoad for Load {
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
         // Only the current keys matter, so the cache can be small.
-        let seen = Seen::new(4 * self.registers.len());
+        let seen = Seen::new(4 * self.register_uses.len());
         Box::new(Client {
             load: self,
             id,
@@ -130,19 +127,19 @@ impl CheckedLoad for Load {
         history: ClientHistory,
         read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
     ) -> Judgement {
-        let (mut all, mut errors) = decode(&history);
+        let (mut decoded, mut errors) = decode(&history);
         drop(history);
 
-        match read(reads_of(keys(&all))) {
+        match read(reads_of(keys(&decoded))) {
             Ok(final_reads) => {
                 let (final_reads, final_errors) = decode(&final_reads);
-                all.append(final_reads);
+                decoded.append(final_reads);
                 errors.extend(final_errors);
             }
             Err(failure) => errors.push(failure.to_string()),
         }
 
-        let judgement = Judgement::from(judge(&all));
+        let judgement = Judgement::from(judge(&decoded));
         Judgement {
             reason: judgement.reason.or(errors.into_iter().next()),
             ..judgement
@@ -154,7 +151,7 @@ impl CheckedClient for Client<'_> {
     fn draw(&mut self) -> (Class, Bytes) {
         let load = self.load;
         let id = self.id;
-        let fresh = |rng: &mut SmallRng| {
+        let unique_value = |rng: &mut SmallRng| {
             let padding_len = if rng.random_ratio(load.mix.long_value_percent, 100) {
                 rng.random_range(1_000..6_000)
             } else {
@@ -167,8 +164,8 @@ impl CheckedClient for Client<'_> {
         let op = load.mix.shares.draw(
             &mut self.rng,
             &self.seen,
-            |rng, kind| load.key(rng, kind),
-            fresh,
+            |rng, kind| load.pick_key(rng, kind),
+            unique_value,
         );
         (wire::class(&op), wire::encode(&op))
     }
@@ -183,21 +180,15 @@ impl CheckedClient for Client<'_> {
     }
 }
 
-/// Decodes a raw history, and also returns an error for each malformed or unexpected reply.
-///
-/// # Panics
-///
-/// Panics if a request didn't come from a [`Load`] or [`reads_of`].
+/// Decodes a raw history, and also returns an error for each malformed or unexpected reply. Panics
+/// if a request didn't come from a [`Load`] or [`reads_of`].
 pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
     let mut errors = Vec::new();
     let operations = history.operations().map(|operation| {
         let (_, request) = &operation.input;
         let op = wire::operation(request).expect("the clients sent valid requests");
-        let output = match operation
-            .output
-            .as_ref()
-            .map(|reply| wire::decode(&op, reply))
-        {
+        let reply = operation.output.as_ref();
+        let output = match reply.map(|reply| wire::decode(&op, reply)) {
             Some(Ok(ret)) => Some(ret),
             Some(Err(error)) => {
                 errors.push(format!("unexpected reply to {op:?}: {error}"));
@@ -205,6 +196,7 @@ pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
             }
             None => None,
         };
+
         history::Operation {
             client: operation.client,
             call: operation.call,

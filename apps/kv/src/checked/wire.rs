@@ -31,11 +31,7 @@ pub(super) fn encode(op: &Op) -> Bytes {
     request.encode()
 }
 
-/// Decodes a request into a checker operation.
-///
-/// # Errors
-///
-/// Fails if the request is malformed or the checker can't model it.
+/// Decodes a request into a checker operation. Fails if the checker can't model it.
 pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
     Ok(match Request::decode(request)? {
         Request::Get { key } => Op::get(key),
@@ -66,11 +62,7 @@ pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, ReplyError> {
     }
 }
 
-/// Decodes a response into a checker result.
-///
-/// # Errors
-///
-/// Fails if the response is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
+/// Decodes a response into a checker result. Fails if the checker has no equivalent.
 pub fn reply(body: &Bytes) -> Result<Ret, ReplyError> {
     Ok(match Response::decode(body)? {
         Response::Value(value) => Ret::Value(value),

@@ -186,6 +186,8 @@ const USAGE: u8 = 10;
 const CHANGE_SET: u8 = 1;
 const CHANGE_DELETED: u8 = 2;
 const CHANGE_EXPIRED: u8 = 3;
+const LENGTH_PREFIX_LEN: usize = size_of::<u32>();
+const ROW_LEN_MIN: usize = 2 * LENGTH_PREFIX_LEN;
 
 impl Request {
     /// Returns whether the request is read-only.
@@ -196,11 +198,12 @@ impl Request {
         )
     }
 
-    /// Checks for a well-formed read, fully decoding only scans.
+    /// Returns whether `bytes` is a well-formed read. Only scans are fully decoded.
     pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
         match *bytes {
-            [GET, a, b, c, d, ref key @ ..] => {
-                key.len() == u32::from_be_bytes([a, b, c, d]) as usize && key.len() <= KEY_MAX
+            [GET, len0, len1, len2, len3, ref key @ ..] => {
+                let key_len = u32::from_be_bytes([len0, len1, len2, len3]) as usize;
+                key.len() == key_len && key.len() <= KEY_MAX
             }
             [SCAN, ..] => Request::read(bytes).is_ok(),
             [GET_QUOTA] => true,
@@ -214,9 +217,9 @@ impl Request {
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
-            [_, a, b, c, d, ref rest @ ..] => {
-                let len = u32::from_be_bytes([a, b, c, d]) as usize;
-                Some(rest.get(..len).unwrap_or(rest))
+            [_tag, len0, len1, len2, len3, ref rest @ ..] => {
+                let key_len = u32::from_be_bytes([len0, len1, len2, len3]) as usize;
+                Some(rest.get(..key_len).unwrap_or(rest))
             }
             _ => Some(bytes),
         }
@@ -236,11 +239,7 @@ impl Request {
         collect(|out| self.write(out))
     }
 
-    /// Decodes a request without copying its keys or values.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a field is invalid, or a key or value exceeds its limit.
+    /// Decodes a request without copying its keys or values, and checks their size limits.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         Self::read(bytes.clone())
     }
@@ -288,15 +287,11 @@ impl<B> Request<B> {
                 key: read_key(&mut buf)?,
                 value: read_value(&mut buf)?,
             },
-            SET_FOR => {
-                let key = read_key(&mut buf)?;
-                let value = read_value(&mut buf)?;
-                Self::SetFor {
-                    key,
-                    value,
-                    ttl: Duration::from_millis(buf.try_get_u64()?),
-                }
-            }
+            SET_FOR => Self::SetFor {
+                key: read_key(&mut buf)?,
+                value: read_value(&mut buf)?,
+                ttl: Duration::from_millis(buf.try_get_u64()?),
+            },
             DEL => Self::Del {
                 key: read_key(&mut buf)?,
             },
@@ -309,15 +304,11 @@ impl<B> Request<B> {
                 key: read_key(&mut buf)?,
                 delta: buf.try_get_i64()?,
             },
-            SCAN => {
-                let start = read_key(&mut buf)?;
-                let end = read_option(&mut buf)?;
-                Self::Scan {
-                    start,
-                    end,
-                    limit: buf.try_get_u64()?,
-                }
-            }
+            SCAN => Self::Scan {
+                start: read_key(&mut buf)?,
+                end: read_option(&mut buf)?,
+                limit: buf.try_get_u64()?,
+            },
             WATCH => Self::Watch {
                 prefix: read_key(&mut buf)?,
             },
@@ -327,6 +318,7 @@ impl<B> Request<B> {
             },
             other => return Err(CodecError::UnknownKind(other)),
         };
+
         expect_end(&buf)?;
         Ok(request)
     }
@@ -338,7 +330,6 @@ impl Response {
         collect(|out| self.write(out))
     }
 
-    /// Writes a [`Value`](Self::Value) response from a borrowed value.
     pub(super) fn write_value(value: Option<&[u8]>, out: impl FnMut(&[u8])) {
         Encoder(out).u8(VALUE).option(value);
     }
@@ -366,10 +357,6 @@ impl Response {
     }
 
     /// Decodes a response without copying its keys or values.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a field is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut buf = bytes.clone();
         let response = match buf.try_get_u8()? {
@@ -412,10 +399,6 @@ impl Change {
     }
 
     /// Decodes a change without copying its key or value.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a field is invalid.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut buf = bytes.clone();
         let change = match buf.try_get_u8()? {
@@ -434,24 +417,22 @@ impl Change {
 }
 
 impl Page {
-    /// Encoded size of a page with no rows and no `next` key.
+    /// Encoded size of an empty page: the tag, the flag for `next`, and the row count.
     pub(super) const EMPTY_LEN: usize = 1 + 1 + 4;
 
-    /// Encoded size of one row.
     pub(super) fn pair_len(key: &[u8], value: &[u8]) -> usize {
-        8 + key.len() + value.len()
+        ROW_LEN_MIN + key.len() + value.len()
     }
 
-    /// Encoded size of `key` as the `next` field.
     pub(super) fn next_len(key: &[u8]) -> usize {
-        4 + key.len()
+        LENGTH_PREFIX_LEN + key.len()
     }
 
     fn read(buf: &mut Bytes) -> Result<Self, CodecError> {
         let next = read_option(buf)?;
         let count = buf.try_get_u32()? as usize;
-        // A row takes at least 8 bytes, so a bogus count can't force a large allocation.
-        if count > buf.remaining() / 8 {
+        // Don't let a bogus count force a large allocation.
+        if count > buf.remaining() / ROW_LEN_MIN {
             return Err(CodecError::Truncated);
         }
 
@@ -473,7 +454,6 @@ pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     bytes.into()
 }
 
-/// Passes each encoded field to a callback.
 struct Encoder<F>(F);
 
 impl<F: FnMut(&[u8])> Encoder<F> {
@@ -512,7 +492,6 @@ impl From<TryGetError> for CodecError {
     }
 }
 
-/// A buffer that can be split without copying.
 pub(super) trait Field: Buf + Sized {
     fn split_front(&mut self, len: usize) -> Self;
 }

@@ -9,54 +9,49 @@ pub(super) struct Bits {
 
 impl Bits {
     pub(super) fn contains(&self, bit: u32) -> bool {
-        let (word, mask) = locate(bit);
-        match word.checked_sub(1) {
-            None => self.low & mask != 0,
-            Some(word) => self.high.get(word).is_some_and(|bits| bits & mask != 0),
+        match locate(bit) {
+            (0, mask) => self.low & mask != 0,
+            (word, mask) => self.high.get(word - 1).is_some_and(|bits| bits & mask != 0),
         }
     }
 
     pub(super) fn insert(&mut self, bit: u32) {
         let (word, mask) = locate(bit);
-        match word.checked_sub(1) {
-            None => self.low |= mask,
-            Some(word) => {
-                if self.high.len() <= word {
-                    self.high.resize(word + 1, 0);
-                }
-                self.high[word] |= mask;
-            }
+        if word == 0 {
+            self.low |= mask;
+            return;
         }
+
+        if self.high.len() < word {
+            self.high.resize(word, 0);
+        }
+        self.high[word - 1] |= mask;
     }
 
-    /// Returns whether `bit` was set.
+    /// Clears `bit`, and returns whether it was set.
     pub(super) fn remove(&mut self, bit: u32) -> bool {
         let was_set = self.contains(bit);
         let (word, mask) = locate(bit);
-        match word.checked_sub(1) {
-            None => self.low &= !mask,
-            Some(word) if was_set => {
-                self.high[word] &= !mask;
-                while self.high.last() == Some(&0) {
-                    self.high.pop();
-                }
+        if word == 0 {
+            self.low &= !mask;
+        } else if was_set {
+            self.high[word - 1] &= !mask;
+            while self.high.last() == Some(&0) {
+                self.high.pop();
             }
-            Some(_) => {}
         }
         was_set
     }
 
     pub(super) fn is_subset_of(&self, other: &Self) -> bool {
-        self.low & !other.low == 0
+        let is_word_subset = |(word, other_word): (&u64, &u64)| word & !other_word == 0;
+        is_word_subset((&self.low, &other.low))
             && self.high.len() <= other.high.len()
-            && self
-                .high
-                .iter()
-                .zip(&other.high)
-                .all(|(mine, theirs)| mine & !theirs == 0)
+            && self.high.iter().zip(&other.high).all(is_word_subset)
     }
 }
 
+/// Returns the number of the word that holds `bit`, where 0 is `low`, and its mask in that word.
 fn locate(bit: u32) -> (usize, u64) {
     (bit as usize / 64, 1 << (bit % 64))
 }

@@ -5,7 +5,6 @@ use r2p2::Instant;
 use super::Model;
 use crate::Operation;
 
-/// Why an order isn't a valid linearization.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum InvalidOrder {
     #[error("the order executes {op} twice")]

@@ -1,4 +1,4 @@
-//! Formats a failure: the operation that no order explains, and its neighbours.
+//! Formats the part of a history where the search failed.
 
 use std::fmt::Write;
 
@@ -6,20 +6,18 @@ use super::Model;
 use super::search::{STATES_MAX, Stuck};
 use crate::Operation;
 
-/// Maximum number of earlier operations shown.
-const BEFORE_MAX: usize = 6;
-/// Maximum number of concurrent operations shown, applied separately to answered and unanswered
-/// ones.
-const CONCURRENT_MAX: usize = 16;
-/// Maximum bytes shown per input, output or state.
-const TEXT_MAX: usize = 160;
+const EARLIER_SHOWN_MAX: usize = 6;
+/// Applies separately to answered and unanswered operations.
+const CONCURRENT_SHOWN_MAX: usize = 16;
+const VALUE_BYTES_MAX: usize = 160;
 
+/// Lists the operation that no order explains, along with its neighbours in time.
 pub(super) fn around<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     stuck: &Stuck<M::State>,
 ) -> String {
     let culprit = operations[stuck.at];
-    let end = culprit.ret.unwrap_or(culprit.call);
+    let culprit_end = culprit.ret.unwrap_or(culprit.call);
 
     let mut before = Vec::new();
     let mut concurrent = Vec::new();
@@ -30,8 +28,8 @@ pub(super) fn around<M: Model>(
         }
         match operation.ret {
             Some(ret) if ret < culprit.call => before.push(index),
-            Some(_) if operation.call <= end => concurrent.push(index),
-            None if operation.call <= end => unknown.push(index),
+            Some(_) if operation.call <= culprit_end => concurrent.push(index),
+            None if operation.call <= culprit_end => unknown.push(index),
             Some(_) | None => {}
         }
     }
@@ -43,7 +41,7 @@ pub(super) fn around<M: Model>(
     unknown.sort_by_key(|&index| (operations[index].call, index));
 
     let mut text = String::new();
-    let mut list = |title: &str, indices: &[usize], shown_max: usize| {
+    let mut append_section = |title: &str, indices: &[usize], shown_max: usize| {
         if indices.is_empty() {
             return;
         }
@@ -55,19 +53,23 @@ pub(super) fn around<M: Model>(
         }
         text.push('\n');
         for &index in &indices[skipped..] {
-            _ = writeln!(text, "  {}", line::<M>(operations[index]));
+            _ = writeln!(text, "  {}", format_operation::<M>(operations[index]));
         }
     };
-    list("before:", &before, BEFORE_MAX);
-    list("concurrent:", &concurrent, CONCURRENT_MAX);
-    list("never answered:", &unknown, CONCURRENT_MAX);
-    list("no order explains:", &[stuck.at], 1);
-    list("together with:", &stuck.because, CONCURRENT_MAX);
+    append_section("before:", &before, EARLIER_SHOWN_MAX);
+    append_section("concurrent:", &concurrent, CONCURRENT_SHOWN_MAX);
+    append_section("never answered:", &unknown, CONCURRENT_SHOWN_MAX);
+    append_section("no order explains:", &[stuck.at], 1);
+    append_section("together with:", &stuck.because, CONCURRENT_SHOWN_MAX);
 
     if let Some((first, rest)) = stuck.states.split_first() {
-        _ = write!(text, "reachable state just before: {}", shortened(first));
+        _ = write!(
+            text,
+            "reachable state just before: {}",
+            truncated_debug(first)
+        );
         for state in rest {
-            _ = write!(text, " or {}", shortened(state));
+            _ = write!(text, " or {}", truncated_debug(state));
         }
         if stuck.states.len() == STATES_MAX {
             text.push_str(" or ...");
@@ -77,7 +79,7 @@ pub(super) fn around<M: Model>(
     text
 }
 
-fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
+fn format_operation<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
     let Operation {
         client,
         call,
@@ -85,11 +87,11 @@ fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
         input,
         output,
     } = operation;
-    let input = shortened(input);
+    let input = truncated_debug(input);
     match (ret, output) {
         (Some(ret), Some(output)) => format!(
             "{call:?} .. {ret:?} client {client}: {input} -> {}",
-            shortened(output)
+            truncated_debug(output)
         ),
         (Some(ret), None) => {
             format!("{call:?} .. {ret:?} client {client}: {input} -> executed, reply lost")
@@ -98,10 +100,10 @@ fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
     }
 }
 
-fn shortened(value: &impl std::fmt::Debug) -> String {
+fn truncated_debug(value: &impl std::fmt::Debug) -> String {
     let mut text = format!("{value:?}");
-    if text.len() > TEXT_MAX {
-        let end = (0..=TEXT_MAX)
+    if text.len() > VALUE_BYTES_MAX {
+        let end = (0..=VALUE_BYTES_MAX)
             .rev()
             .find(|&end| text.is_char_boundary(end))
             .unwrap_or(0);
@@ -157,8 +159,8 @@ mod tests {
     #[test]
     fn long_texts_are_shortened() {
         assert_eq!(
-            shortened(&"é".repeat(1000)).len(),
-            TEXT_MAX - 1 + "...".len()
+            truncated_debug(&"é".repeat(1000)).len(),
+            VALUE_BYTES_MAX - 1 + "...".len()
         );
     }
 

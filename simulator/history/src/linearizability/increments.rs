@@ -79,36 +79,33 @@ impl Totals {
     pub fn new(initial: i128, last: i128, increments: impl IntoIterator<Item = Increment>) -> Self {
         let mut acknowledged = 0;
         let mut unknown = 0;
-        let mut answered = 0;
-        let mut claims = Vec::new();
+        let mut answered_sum = 0;
+        let mut ranges = Vec::new();
         for increment in increments {
             match increment {
                 Increment::Answered { delta, value } => {
                     acknowledged += i128::from(delta);
-                    answered += i128::from(delta);
-                    claims.push((value - i128::from(delta), value));
+                    answered_sum += i128::from(delta);
+                    ranges.push((value - i128::from(delta), value));
                 }
                 Increment::Executed { delta } => acknowledged += i128::from(delta),
                 Increment::Unknown { delta } => unknown += i128::from(delta),
             }
         }
 
-        // Measure the union of the ranges.
-        claims.sort_unstable();
-        let mut claimed = 0;
-        let mut end = i128::MIN;
-        for (from, to) in claims {
-            claimed += (to - from.max(end)).max(0);
-            end = end.max(to);
-        }
+        // Where the ranges of two replies overlap, one of the increments was lost.
+        let highest_reply = ranges.iter().map(|&(_, value)| value).max();
+        let overlap = answered_sum - union_len(ranges);
 
+        // A lost increment doesn't move the counter, so it can't account for any excess.
         let counted = last - initial;
-        let claimed_twice = answered - claimed;
-        // A lost increment doesn't move the counter, so it can't hide a duplicate.
-        let duplicated = (counted - (acknowledged - claimed_twice) - unknown).max(0);
-        // The counter must reach every reported value, even if little of it was acknowledged.
-        let behind = if end == i128::MIN { 0 } else { end - last };
-        let lost_acknowledged = claimed_twice.max(acknowledged - counted).max(behind);
+        let explained_max = acknowledged - overlap + unknown;
+        let duplicated = (counted - explained_max).max(0);
+
+        // The counter must cover the acknowledged sum, and reach every value in a reply.
+        let short_of_sum = acknowledged - counted;
+        let short_of_reply = highest_reply.map_or(0, |highest| highest - last);
+        let lost_acknowledged = overlap.max(short_of_sum).max(short_of_reply);
 
         Self {
             acknowledged,
@@ -119,11 +116,7 @@ impl Totals {
         }
     }
 
-    /// Checks that nothing was lost or duplicated.
-    ///
-    /// # Errors
-    ///
-    /// Returns the violation, reporting a loss in preference to a duplicate.
+    /// Checks that nothing was lost or duplicated. If both happened, reports the loss.
     pub fn check(self) -> Result<Self, Violation> {
         if self.lost_acknowledged > 0 {
             Err(Violation::LostAcknowledged(self))
@@ -133,6 +126,20 @@ impl Totals {
             Ok(self)
         }
     }
+}
+
+fn union_len(mut ranges: Vec<(i128, i128)>) -> i128 {
+    ranges.sort_unstable();
+
+    let mut len = 0;
+    let mut covered_to = i128::MIN;
+    for (start, end) in ranges {
+        if end > covered_to {
+            len += end - start.max(covered_to);
+            covered_to = end;
+        }
+    }
+    len
 }
 
 #[cfg(test)]

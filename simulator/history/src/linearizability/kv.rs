@@ -23,7 +23,7 @@ use self::merging::{Access, merge};
 use super::increments::Increment;
 use super::search::Stuck;
 use super::{
-    Leaves, Model, Report, Undecided, Verdict, Violation, certificate, check_part, excerpt,
+    Leaves, Model, Report, Undecided, Verdict, Violation, certificate, check_partition, excerpt,
 };
 use crate::{History, Operation};
 
@@ -198,20 +198,21 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     let mut orders = Vec::new();
     for (key, partition) in partitions {
         let key_operations: Vec<_> = partition.operations.iter().collect();
-        let part = check_part::<KeyModel>(Some(&key), &key_operations, budget);
+        let key_report = check_partition::<KeyModel>(Some(&key), &key_operations, budget);
         report.partitions += 1;
-        report.explored += part.explored;
-        if is_worse(&part.verdict, &report.verdict) {
-            report.verdict = part.verdict;
+        report.explored += key_report.explored;
+        if is_worse(&key_report.verdict, &report.verdict) {
+            report.verdict = key_report.verdict;
         }
         if scans > 0 {
-            orders.push(partition.accesses(&part.order));
+            orders.push(partition.accesses(&key_report.order));
         }
     }
     if scans == 0 || !report.verdict.is_linearizable() {
         return report;
     }
 
+    // Scans must also be atomic across keys. Try merging before searching over whole maps.
     report.partitions += 1;
     if let Some(order) = merge(&operations, &orders)
         && certificate::replay::<MapModel>(&operations, &order).is_ok()
@@ -219,13 +220,14 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
         return report;
     }
 
-    let budget = budget / (orders.len() as u64).max(1);
-    let part = check_part::<MapModel>(None, &operations, budget);
-    report.explored += part.explored;
-    report.verdict = part.verdict;
+    let key_count = (orders.len() as u64).max(1);
+    let map_report = check_partition::<MapModel>(None, &operations, budget / key_count);
+    report.explored += map_report.explored;
+    report.verdict = map_report.verdict;
     report
 }
 
+/// Reports the first scan whose reply is impossible whatever the store contains.
 fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation> {
     let at = operations
         .iter()
@@ -243,8 +245,6 @@ fn find_impossible_page(operations: &[&Operation<Op, Ret>]) -> Option<Violation>
 }
 
 /// Collects the increments of `key` for [`Totals::new`](super::increments::Totals::new).
-///
-/// # Errors
 ///
 /// Fails if anything but a non-negative increment may have changed the key, since the sum would
 /// then prove nothing.
@@ -348,7 +348,7 @@ impl Model for KeyModel {
             (KeyOp::Del, _) => Leaves::Only(None),
             (KeyOp::Incr(_), Some(Ret::Number(sum))) => Leaves::Only(Some(sum.to_string().into())),
             (KeyOp::Incr(_) | KeyOp::Get | KeyOp::Exists, _) => {
-                Leaves::Among(|state| number(state).is_some())
+                Leaves::Among(|state| parse_counter(state).is_some())
             }
         }
     }
@@ -392,14 +392,8 @@ impl Model for MapModel {
                 true
             }
             (Op::Scan { start, end, .. }, Some(Ret::Page(page))) => {
-                // The store may return fewer rows than asked, but they must be the first in range.
-                let mut expected = range(state, start, end.as_ref());
                 has_possible_shape(op, page)
-                    && page
-                        .pairs
-                        .iter()
-                        .all(|(key, value)| expected.next() == Some((key, value)))
-                    && expected.next().map(|(key, _)| key) == page.next.as_ref()
+                    && is_first_page(page, range(state, start, end.as_ref()))
             }
             (Op::Scan { .. }, Some(_)) => false,
         }
@@ -413,6 +407,17 @@ impl Model for MapModel {
     }
 }
 
+/// Returns whether `page` holds the first of `rows`, however few, and names the following key.
+fn is_first_page<'a>(page: &Page, mut rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> bool {
+    for (key, value) in &page.pairs {
+        if rows.next() != Some((key, value)) {
+            return false;
+        }
+    }
+    rows.next().map(|(key, _)| key) == page.next.as_ref()
+}
+
+/// Returns a key's value after `op`, and the correct reply.
 fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
     match op {
         KeyOp::Get => (state.clone(), Ret::Value(state.clone())),
@@ -421,7 +426,7 @@ fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
         KeyOp::Del => (None, Ret::Deleted(state.is_some())),
         KeyOp::Cas { expect, new } if expect == state => (Some(new.clone()), Ret::Swapped),
         KeyOp::Cas { .. } => (state.clone(), Ret::Mismatch(state.clone())),
-        KeyOp::Incr(delta) => match number(state).map(|number| number.checked_add(*delta)) {
+        KeyOp::Incr(delta) => match parse_counter(state).map(|count| count.checked_add(*delta)) {
             None => (state.clone(), Ret::NotANumber),
             Some(None) => (state.clone(), Ret::Overflow),
             Some(Some(sum)) => (Some(sum.to_string().into()), Ret::Number(sum)),
@@ -430,7 +435,7 @@ fn execute(state: &Option<Bytes>, op: &KeyOp) -> (Option<Bytes>, Ret) {
 }
 
 /// Parses a counter in canonical decimal form: no plus sign or leading zeros.
-fn number(state: &Option<Bytes>) -> Option<i64> {
+fn parse_counter(state: &Option<Bytes>) -> Option<i64> {
     let Some(value) = state else { return Some(0) };
     let number: i64 = str::from_utf8(value).ok()?.parse().ok()?;
     if number.to_string().as_bytes() != value {
@@ -449,7 +454,6 @@ fn range<'a, V>(
     map.range::<Bytes, _>((Bound::Included(start), end))
 }
 
-/// Returns `false` for a scan whose reply is impossible whatever the store contains.
 fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     match (&operation.input, &operation.output) {
         (Op::Scan { .. }, Some(Ret::Page(page))) => has_possible_shape(&operation.input, page),
@@ -466,13 +470,14 @@ fn has_possible_shape(scan: &Op, page: &Page) -> bool {
     };
     let is_in_range = |key: &Bytes| key >= start && end.as_ref().is_none_or(|end| key < end);
     let keys = || page.pairs.iter().map(|(key, _)| key).chain(&page.next);
+    let makes_progress = page.next.is_none() || !page.pairs.is_empty();
+
     keys().all(is_in_range)
         && keys().is_sorted_by(|a, b| a < b)
         && page.pairs.len() as u64 <= *limit
-        && (page.next.is_none() || !page.pairs.is_empty())
+        && makes_progress
 }
 
-/// The operations on one key.
 #[derive(Default)]
 struct Partition {
     operations: Vec<Operation<KeyOp, Ret>>,
@@ -483,18 +488,18 @@ struct Partition {
 impl Partition {
     /// Splits a history by key, or returns `None` if its scans exceed [`SCANNED_KEYS_MAX`].
     fn split(operations: &[&Operation<Op, Ret>]) -> Option<BTreeMap<Bytes, Self>> {
-        let mut all = BTreeMap::<Bytes, Self>::new();
+        let mut partitions = BTreeMap::<Bytes, Self>::new();
         for (source, operation) in operations.iter().enumerate() {
             match (&operation.input, &operation.output) {
                 (Op::Key { key, op }, output) => {
-                    let partition = all.entry(key.clone()).or_default();
+                    let partition = partitions.entry(key.clone()).or_default();
                     partition.push(source, operation, op.clone(), output.clone());
                 }
                 (Op::Scan { .. }, Some(Ret::Page(page))) => {
                     // Keys seen only by a scan need a partition too, or a phantom key would go
                     // unnoticed.
                     for key in page.pairs.iter().map(|(key, _)| key).chain(&page.next) {
-                        all.entry(key.clone()).or_default();
+                        partitions.entry(key.clone()).or_default();
                     }
                 }
                 (Op::Scan { .. }, _) => {}
@@ -502,7 +507,7 @@ impl Partition {
         }
 
         // Turn each scan into a read of every known key that it covered.
-        let mut scanned = 0;
+        let mut scanned_keys = 0;
         for (source, operation) in operations.iter().enumerate() {
             let Op::Scan { start, end, .. } = &operation.input else {
                 continue;
@@ -513,12 +518,12 @@ impl Partition {
 
             let mut pairs = page.pairs.iter().peekable();
             let from_start = (Bound::Included(start), Bound::Unbounded);
-            for (key, partition) in all.range_mut::<Bytes, _>(from_start) {
+            for (key, partition) in partitions.range_mut::<Bytes, _>(from_start) {
                 if end.as_ref().is_some_and(|end| key >= end) {
                     break;
                 }
-                scanned += 1;
-                if scanned > SCANNED_KEYS_MAX {
+                scanned_keys += 1;
+                if scanned_keys > SCANNED_KEYS_MAX {
                     return None;
                 }
 
@@ -527,20 +532,19 @@ impl Partition {
                     break;
                 }
                 let value = pairs
-                    .next_if(|(seen, _)| seen == key)
+                    .next_if(|(returned_key, _)| returned_key == key)
                     .map(|(_, value)| value.clone());
                 partition.push(source, operation, KeyOp::Get, Some(Ret::Value(value)));
             }
         }
-        Some(all)
+        Some(partitions)
     }
 
-    /// Translates an order of this key's operations for [`merge`].
     fn accesses(&self, order: &[usize]) -> Vec<Access> {
-        let access = |&at: &usize| {
-            let Operation { input, output, .. } = &self.operations[at];
+        let access = |&position: &usize| {
+            let Operation { input, output, .. } = &self.operations[position];
             Access {
-                index: self.sources[at],
+                index: self.sources[position],
                 is_read: KeyModel::observes_only(input, output.as_ref()),
             }
         };
@@ -565,8 +569,8 @@ impl Partition {
     }
 }
 
-/// Ranks verdicts for reporting: violations, then undecided ones, then passes. Ties go to the
-/// smaller partition.
+/// Returns whether to report `a` rather than `b`. Violations come first, then undecided checks, and
+/// ties go to the smaller partition.
 fn is_worse(a: &Verdict, b: &Verdict) -> bool {
     match (a, b) {
         (Verdict::Linearizable, _) => false,

@@ -7,13 +7,10 @@
 //! A [`Model`], written independently of the system under test, defines what each operation does.
 //! [`check`] works with any model, while [`kv::check`] first splits a key-value history by key.
 //!
-//! The verdicts can be trusted because:
-//!
-//! - A pass is verified independently, by replaying the order against the model and the recorded
-//!   times (`certificate.rs`). This covers both the search and orders passed to [`check_in_order`].
-//! - A failure means that the search was exhaustive, or found a direct contradiction. Property
-//!   tests compare it with brute force.
-//! - Running out of budget is [`Verdict::Undecided`], never a pass.
+//! Every pass is verified independently of the search, by replaying the order against the model and
+//! the recorded times (`certificate.rs`). A failure means that the search was exhaustive or found a
+//! direct contradiction, which property tests compare with brute force. Running out of budget is
+//! [`Verdict::Undecided`], never a pass.
 
 mod bits;
 mod certificate;
@@ -83,8 +80,8 @@ pub trait Model {
 
     /// Returns the state in which `op` can reply with `ret`, if there is exactly one.
     ///
-    /// `None` is always safe. A state lets the search avoid leaving it while a later operation
-    /// still needs it.
+    /// Returning `None` is always safe, but a state lets the search skip orders that leave it too
+    /// early.
     fn needs(op: &Self::Op, ret: &Self::Ret) -> Option<Self::State> {
         let _ = (op, ret);
         None
@@ -134,7 +131,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns an initial report, which passes until some partition fails.
     fn unchecked<I, O>(history: &History<I, O>) -> Self {
         Self {
             verdict: Verdict::Linearizable,
@@ -199,7 +195,7 @@ impl fmt::Display for Verdict {
                 operations,
                 excerpt,
             }) => {
-                let part = part_name(key.as_ref());
+                let part = partition_name(key.as_ref());
                 write!(
                     f,
                     "not linearizable ({part}, {operations} operations)\n{excerpt}"
@@ -211,7 +207,7 @@ impl fmt::Display for Verdict {
                 explored,
                 excerpt,
             }) => {
-                let part = part_name(key.as_ref());
+                let part = partition_name(key.as_ref());
                 writeln!(
                     f,
                     "undecided after {explored} states ({part}, {operations} operations)"
@@ -222,22 +218,21 @@ impl fmt::Display for Verdict {
     }
 }
 
-fn part_name(key: Option<&Bytes>) -> String {
+fn partition_name(key: Option<&Bytes>) -> String {
     match key {
         Some(key) => format!("key {key:?}"),
         None => "the whole history".to_owned(),
     }
 }
 
-/// Checks a history as a whole, exploring at most `budget` states. Memory use grows with the
-/// budget.
+/// Checks a history as a whole, exploring at most `budget` states.
 pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
-    let part = check_part::<M>(None, &operations, budget);
+    let partition = check_partition::<M>(None, &operations, budget);
     Report {
-        verdict: part.verdict,
+        verdict: partition.verdict,
         partitions: 1,
-        explored: part.explored,
+        explored: partition.explored,
         ..Report::unchecked(history)
     }
 }
@@ -247,9 +242,9 @@ pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report 
 /// If that order is a valid proof, no search is needed, however many outcomes are unknown.
 /// Otherwise this falls back to [`check`].
 ///
-/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess,
-/// because one wrong position spoils the proof, and no search can order dozens of concurrent writes
-/// with lost replies. For a counter, that's the subset sum problem.
+/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess: one
+/// wrong position forces a search, which is infeasible with dozens of concurrent writes whose
+/// replies were lost.
 pub fn check_in_order<M: Model>(
     history: &History<M::Op, M::Ret>,
     order: &[Ticket],
@@ -267,7 +262,7 @@ pub fn check_in_order<M: Model>(
     }
 }
 
-struct PartReport {
+struct PartitionReport {
     verdict: Verdict,
     explored: u64,
     /// Operation indices in a valid order, if there is one. Operations without effect may be
@@ -275,11 +270,12 @@ struct PartReport {
     order: Vec<usize>,
 }
 
-fn check_part<M: Model>(
+/// Searches for a valid order of `operations` and verifies it. `key` only labels a failure.
+fn check_partition<M: Model>(
     key: Option<&Bytes>,
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
-) -> PartReport {
+) -> PartitionReport {
     let search::Found { outcome, explored } = search::search::<M>(operations, budget);
     let mut order = Vec::new();
     let verdict = match outcome {
@@ -303,7 +299,7 @@ fn check_part<M: Model>(
         }),
     };
 
-    PartReport {
+    PartitionReport {
         verdict,
         explored,
         order,

@@ -2,8 +2,9 @@
 //!
 //! This is the algorithm of Wing & Gong ("Testing and verifying concurrent objects", 1993), with
 //! Lowe's memoization and just-in-time placement ("Testing for linearizability", 2017). It walks
-//! through time and places each operation only when it returns, preceded by any others it needs,
-//! backtracking on failure. An explicit stack keeps long histories from overflowing the thread's.
+//! through time and *places* each operation (adds it to the order) only when it returns, preceded
+//! by any others it needs, and backtracks on failure. The stack is explicit, so that long histories
+//! can't overflow it.
 //!
 //! A *configuration* is the model's state plus the in-flight operations already placed. Equal
 //! configurations at the same event have the same future, so each is tried only once. Five
@@ -11,11 +12,11 @@
 //!
 //! 1. *Reads first.* A [read](Model::observes_only) is placed as soon as it's in flight and its
 //!    reply is correct.
-//! 2. *Unknown outcomes last.* These are placed only when another operation needs them. Using fewer
-//!    is never worse, and identical ones are used in invocation order.
-//! 3. *Unobserved writes are free.* A [blind write](Model::overwrites) can be *hidden* just before
-//!    another that was placed while it was in flight. Since that option remains until it returns,
-//!    one blind write is never placed directly before another.
+//! 2. *Unknown outcomes last.* Such operations are placed only when another needs them, and
+//!    identical ones in invocation order.
+//! 3. *Unobserved writes are free.* A [blind write](Model::overwrites) can be *hidden*: inserted
+//!    just before another that was placed while it was in flight. The search therefore never needs
+//!    to append one blind write directly after another.
 //! 4. *Keep needed states.* The search never leaves a state that a later operation
 //!    [needs](Model::needs) and none can [restore](Model::leaves).
 //! 5. *Fewest steps first.* Orders that place fewer operations before the returning one are tried
@@ -33,7 +34,6 @@ use super::sequence::{Event, Item, NONE, Sequence};
 use super::zones;
 use crate::Operation;
 
-/// Maximum number of states listed in [`Stuck`].
 pub(super) const STATES_MAX: usize = 4;
 
 pub(super) struct Found<S> {
@@ -49,16 +49,15 @@ pub(super) enum Outcome<S> {
     OutOfBudget(Stuck<S>),
 }
 
-/// The point at which no order can continue.
 pub(super) struct Stuck<S> {
     /// The operation that no valid order can include.
     pub(super) at: usize,
-    /// The operations that conflict with it, if known.
     pub(super) because: Vec<usize>,
     /// A sample of the states reachable before it, if the state caused the failure.
     pub(super) states: Vec<S>,
 }
 
+/// Searches for a valid order, visiting about `budget` configurations at most.
 pub(super) fn search<M: Model>(
     operations: &[&Operation<M::Op, M::Ret>],
     budget: u64,
@@ -91,7 +90,6 @@ struct Frame<S> {
     awaited: u32,
     /// Configurations to try, fewest steps first.
     nodes: VecDeque<Node<S>>,
-    /// What to try next with the first of `nodes`.
     next: Attempt,
 }
 
@@ -105,13 +103,12 @@ enum Attempt {
     Expand,
 }
 
-/// The result of [`Search::advance`].
 enum Progress<S> {
     /// An unplaced operation returns, so there's a choice to make.
     Blocked(Frame<S>),
-    /// An equal or better configuration has already been tried there.
+    /// An equal or better configuration has already been tried.
     Dominated,
-    /// The end of the history was reached, by the order ending at this step.
+    /// The order that ends at step `trace` explains the whole history.
     Finished { trace: u32 },
 }
 
@@ -126,7 +123,6 @@ struct Step {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Position {
     End,
-    /// Just before the last blind write so far.
     Hidden,
 }
 
@@ -140,14 +136,13 @@ struct Search<'t, 'a, M: Model> {
     explored: u64,
     /// The furthest event reached but not passed.
     deepest: u32,
-    /// A sample of the states reachable before `deepest`.
     deepest_states: Vec<M::State>,
     /// An operation that needs a state which the return at `deepest` would destroy.
     deepest_starved: Option<u32>,
 }
 
 /// The merits with which a configuration has been reached, none dominating another. There's usually
-/// just one.
+/// just one, which `first` stores without allocating.
 struct Merits {
     first: Merit,
     more: Vec<Merit>,
@@ -189,24 +184,13 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
+    /// Runs a depth-first search, with one frame for each return that requires a choice.
     fn run(&mut self, budget: u64) -> Outcome<M::State> {
-        let merit = Merit {
-            used: Bits::default(),
-            seen: Bits::default(),
-            hidden_before: 0,
-            freedom: Freedom::All,
-        };
-        let root = Node {
-            state: M::init(),
-            placed: Bits::default(),
-            merit,
-            trace: NONE,
-        };
-
-        let mut arrived = Some((0, root));
+        // The configuration produced by the last choice, and the event that it resumes from.
+        let mut to_advance = Some((0, Node::root(M::init())));
         let mut frames = Vec::new();
         loop {
-            if let Some((event, node)) = arrived.take() {
+            if let Some((event, node)) = to_advance.take() {
                 match self.advance(event, node) {
                     Progress::Blocked(frame) => frames.push(frame),
                     Progress::Dominated => {}
@@ -229,20 +213,22 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
             let event = frame.event;
             let awaited = frame.awaited;
-            let item = self.sequence.item(awaited);
-            if node.placed.contains(item.bit) || node.merit.seen.contains(item.bit) {
-                arrived = frame.nodes.pop_front().map(|node| (event, node));
+            let awaited_bit = self.sequence.item(awaited).bit;
+            let is_awaited_placed =
+                node.placed.contains(awaited_bit) || node.merit.seen.contains(awaited_bit);
+            if is_awaited_placed {
+                to_advance = frame.nodes.pop_front().map(|node| (event, node));
                 continue;
             }
 
             match frame.next {
                 Attempt::Place => {
                     frame.next = Attempt::Hide;
-                    arrived = self.place(awaited, node).map(|node| (event, node));
+                    to_advance = self.place(awaited, node).map(|node| (event, node));
                 }
                 Attempt::Hide => {
                     frame.next = Attempt::Expand;
-                    arrived = self.hide(awaited, node).map(|node| (event, node));
+                    to_advance = self.hide(awaited, node).map(|node| (event, node));
                 }
                 Attempt::Expand => {
                     frame.next = Attempt::Place;
@@ -254,10 +240,11 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Moves a configuration forward from `event` to the next return of an unplaced operation.
-    fn advance(&mut self, event: u32, mut node: Node<M::State>) -> Progress<M::State> {
+    /// Moves a configuration forward to the next return of an unplaced operation, placing legal
+    /// reads on the way.
+    fn advance(&mut self, first_event: u32, mut node: Node<M::State>) -> Progress<M::State> {
         node.merit.freedom = Freedom::All;
-        for event in event.. {
+        for event in first_event.. {
             match self.sequence.events.get(event as usize) {
                 None => break,
                 Some(Event::UnknownCall) => {}
@@ -270,7 +257,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 }
                 Some(&Event::Return(index)) => {
                     let bit = self.sequence.item(index).bit;
-                    if node.placed.remove(bit) || node.merit.seen.remove(bit) {
+                    let was_placed = node.placed.remove(bit) || node.merit.seen.remove(bit);
+                    if was_placed {
                         continue;
                     }
 
@@ -299,7 +287,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         nodes: &mut VecDeque<Node<M::State>>,
     ) {
         let sequence = self.sequence;
-        let may_follow =
+        let can_go_next =
             |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
 
         let mut candidates: Vec<u32> = self
@@ -312,7 +300,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         for index in candidates {
             let item = sequence.item(index);
             // Reads are placed as soon as they're legal, so an unplaced one isn't legal here.
-            if item.observes || node.placed.contains(item.bit) || !may_follow(item) {
+            if item.observes || node.placed.contains(item.bit) || !can_go_next(item) {
                 continue;
             }
             if let Some(mut child) = self.place(index, node)
@@ -322,15 +310,17 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             }
         }
 
-        for number in 0..self.cursor.unknown_calls {
-            let twin = sequence.equal_before[number as usize];
-            let has_unused_twin = twin != NONE && !node.merit.used.contains(twin);
-            if node.merit.used.contains(number) || has_unused_twin {
+        for bit in 0..self.cursor.unknown_calls {
+            // Identical operations with an unknown outcome are used in invocation order.
+            let duplicate = sequence.equal_before[bit as usize];
+            let has_unused_duplicate = duplicate != NONE && !node.merit.used.contains(duplicate);
+            if node.merit.used.contains(bit) || has_unused_duplicate {
                 continue;
             }
-            let index = sequence.unknown[number as usize];
+
+            let index = sequence.unknown[bit as usize];
             let item = sequence.item(index);
-            if !may_follow(item) {
+            if !can_go_next(item) {
                 continue;
             }
 
@@ -344,7 +334,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Appends an operation to the order, followed by any reads that it makes legal.
+    /// Appends a write to the order, followed by any reads that it makes legal. Returns `None` if
+    /// the write can't go next.
     fn place(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         if item.observes || (item.overwrites && node.merit.freedom == Freedom::Unseen) {
@@ -372,6 +363,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
         self.place_reads(&mut child);
 
+        // Don't leave a state for good while an operation still needs it.
         if let Some(&need) = self.sequence.needed.get(&node.state)
             && child.state != node.state
             && self.starves(need, &node.state, &child)
@@ -381,7 +373,6 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Some(child)
     }
 
-    /// Appends every unplaced in-flight read that is legal in the state of `node`.
     fn place_reads(&mut self, node: &mut Node<M::State>) {
         for bit in 0..self.cursor.in_flight.len() {
             let index = self.cursor.in_flight[bit];
@@ -398,19 +389,22 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Inserts a blind write just before the last one in the order, if possible.
+    /// Inserts a blind write just before the last one in the order, where nothing can observe it.
+    /// Returns `None` if that isn't possible.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
-        let is_possible = node.merit.freedom == Freedom::All
+        let can_hide = node.merit.freedom == Freedom::All
             && item.overwrites
             && item.call < node.merit.hidden_before;
-        if !is_possible {
+        if !can_hide {
             return None;
         }
 
         let mut child = node.clone();
         child.placed.insert(item.bit);
         self.push_step(&mut child, index, Position::Hidden);
+
+        // The hidden write's state is overwritten immediately, so no operation may depend on it.
         if item.leaves != NONE && self.sequence.needed.get(&child.state) != Some(&item.leaves) {
             let state = M::step(&node.state, item.op, item.ret)?;
             if self.starves(item.leaves, &state, &child) {
@@ -420,34 +414,36 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Some(child)
     }
 
-    /// Like [`Self::find_starved`], but also remembers the operation for the failure report.
-    fn starves(&mut self, number: u32, state: &M::State, node: &Node<M::State>) -> bool {
-        let starved = self.find_starved(number, state, node);
+    /// Returns whether [`Self::find_starved`] finds an operation, and saves it for the failure
+    /// report.
+    fn starves(&mut self, state_id: u32, state: &M::State, node: &Node<M::State>) -> bool {
+        let starved = self.find_starved(state_id, state, node);
         if self.cursor.event == self.deepest && self.deepest_starved.is_none() {
             self.deepest_starved = starved;
         }
         starved.is_some()
     }
 
-    /// Finds an operation that still needs `state`, if nothing can restore it now that `node` has
-    /// left it. `number` is the state's index in `Sequence::needs`.
-    fn find_starved(&self, number: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
+    /// Finds an operation that still needs `state`, which `node` has left. Returns `None` if
+    /// there's none, or if some unplaced operation can restore the state.
+    fn find_starved(&self, state_id: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
         let sequence = self.sequence;
         let event = self.cursor.event;
-        let need = &sequence.needs[number as usize];
-        if need.last_produced >= event {
+        let need = &sequence.needs[state_id as usize];
+        let has_future_producer = need.last_produced >= event;
+        if has_future_producer {
             return None;
         }
 
         let is_unplaced = |index: u32| self.is_unplaced(index, node);
-        let in_flight = || self.cursor.operations().filter(|&index| is_unplaced(index));
+        let unplaced_in_flight = || self.cursor.operations().filter(|&index| is_unplaced(index));
 
         let starved = match sequence.events[need.last_needed as usize] {
             Event::Call(index) if need.last_needed >= event => index,
-            _ => in_flight().find(|&index| sequence.item(index).needs == number)?,
+            _ => unplaced_in_flight().find(|&index| sequence.item(index).needs == state_id)?,
         };
 
-        let can_restore = in_flight().any(|index| sequence.item(index).leaves == number)
+        let can_restore = unplaced_in_flight().any(|index| sequence.item(index).leaves == state_id)
             || need.unknown.iter().any(|&index| is_unplaced(index))
             || sequence
                 .wildcards
@@ -465,11 +461,11 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             return !node.merit.used.contains(item.bit);
         }
 
-        self.cursor.in_flight[item.bit as usize] == index
-            && !node.placed.contains(item.bit)
-            && !node.merit.seen.contains(item.bit)
+        let is_in_flight = self.cursor.in_flight[item.bit as usize] == index;
+        is_in_flight && !node.placed.contains(item.bit) && !node.merit.seen.contains(item.bit)
     }
 
+    /// Returns whether a read can give its recorded reply in `state`.
     fn is_legal(&self, item: &Item<'_, M>, state: &M::State) -> bool {
         let after = M::step(state, item.op, item.ret);
         debug_assert!(
@@ -481,38 +477,37 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     }
 
     fn push_step(&mut self, node: &mut Node<M::State>, index: u32, position: Position) {
-        let number = self.steps.len() as u32;
-        assert!(number < NONE, "steps are numbered with 32 bits");
+        let step_id = self.steps.len() as u32;
+        assert!(step_id < NONE, "steps are numbered with 32 bits");
         self.steps.push(Step {
             previous: node.trace,
             index,
             position,
         });
-        node.trace = number;
+        node.trace = step_id;
     }
 
     /// Records `node` as visited at the cursor, or returns `false` if an equal or better
     /// configuration already was.
     fn visit(&mut self, node: &mut Node<M::State>) -> bool {
-        // Only in-flight blind writes can be hidden. Normalizing `hidden_before` to them makes more
+        // Lower `hidden_before` to just after the last write that can still be hidden, so that more
         // configurations compare equal.
-        node.merit.hidden_before = self
-            .cursor
-            .operations()
-            .map(|index| self.sequence.item(index))
-            .filter(|item| {
-                item.overwrites
-                    && item.call < node.merit.hidden_before
-                    && !node.placed.contains(item.bit)
-            })
-            .map(|item| item.call + 1)
-            .max()
-            .unwrap_or(0);
+        let mut hidden_before = 0;
+        for index in self.cursor.operations() {
+            let item = self.sequence.item(index);
+            let can_hide = item.overwrites
+                && item.call < node.merit.hidden_before
+                && !node.placed.contains(item.bit);
+            if can_hide {
+                hidden_before = hidden_before.max(item.call + 1);
+            }
+        }
+        node.merit.hidden_before = hidden_before;
 
         self.explored += 1;
         let key = (self.cursor.event, node.placed.clone(), node.state.clone());
-        if let Some(known) = self.found.get_mut(&key) {
-            return known.insert(&node.merit);
+        if let Some(merits) = self.found.get_mut(&key) {
+            return merits.insert(&node.merit);
         }
 
         let merits = Merits {
@@ -523,6 +518,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         true
     }
 
+    /// Tracks the furthest event reached and a sample of its states, for the failure report.
     fn record_deepest(&mut self, event: u32, state: &M::State) {
         if event > self.deepest {
             self.deepest = event;
@@ -559,7 +555,6 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
     }
 
-    /// Reconstructs the order that ends at step `trace`.
     fn order(&self, mut trace: u32) -> Vec<usize> {
         let mut steps = Vec::new();
         while trace != NONE {

@@ -1,4 +1,4 @@
-//! Preprocesses a history into a sequence of events, noting which states each operation needs and
+//! Turns a history into a sequence of events, noting which states each operation needs and
 //! produces.
 
 use std::collections::HashMap;
@@ -8,7 +8,6 @@ use r2p2::Instant;
 use super::{Leaves, Model};
 use crate::Operation;
 
-/// Sentinel for a missing operation, event or state index.
 pub(super) const NONE: u32 = u32::MAX;
 
 pub(super) struct Sequence<'a, M: Model> {
@@ -39,18 +38,14 @@ pub(super) struct Need {
     /// The last invocation of an operation that needs it.
     pub(super) last_needed: u32,
     pub(super) producers: usize,
-    /// The first invocation of a producer.
     pub(super) first_produced: u32,
-    /// The last invocation of a producer.
     pub(super) last_produced: u32,
-    /// Producers with an unknown outcome.
     pub(super) unknown: Vec<u32>,
 }
 
 pub(super) struct Item<'a, M: Model> {
     pub(super) op: &'a M::Op,
     pub(super) ret: Option<&'a M::Ret>,
-    /// The invocation event.
     pub(super) call: u32,
     /// The return event, or `NONE` if the outcome is unknown.
     pub(super) end: u32,
@@ -104,6 +99,8 @@ pub(super) enum Event {
 }
 
 impl<'a, M: Model> Sequence<'a, M> {
+    /// Sorts the calls and returns by time, and assigns each operation its position in the bit
+    /// sets.
     pub(super) fn new(operations: &[&'a Operation<M::Op, M::Ret>]) -> Self {
         assert!(
             operations.len() < NONE as usize / 2,
@@ -111,34 +108,35 @@ impl<'a, M: Model> Sequence<'a, M> {
         );
 
         let mut items = Vec::with_capacity(operations.len());
-        let mut points: Vec<(Instant, Edge, u32)> = Vec::with_capacity(2 * operations.len());
+        let mut edges: Vec<(Instant, Edge, u32)> = Vec::with_capacity(2 * operations.len());
         for (index, operation) in (0_u32..).zip(operations) {
             let item = Item::<M>::new(operation);
             let call = (operation.call, Edge::Call, index);
             match operation.ret {
-                Some(end) => points.extend([call, (end, Edge::Return, index)]),
+                Some(end) => edges.extend([call, (end, Edge::Return, index)]),
                 // A read without a reply constrains nothing.
                 None if item.observes => {}
-                None => points.push(call),
+                None => edges.push(call),
             }
             items.push(item);
         }
-        points.sort_unstable();
+        edges.sort_unstable();
 
-        let mut events = Vec::with_capacity(points.len());
+        let mut events = Vec::with_capacity(edges.len());
         let mut unknown = Vec::new();
         let mut equal_before = Vec::new();
-        let mut latest_equal = HashMap::new();
+        let mut latest_with_input = HashMap::new();
         let mut slots = 0;
         let mut free_slots = Vec::new();
-        for (event, (_, edge, index)) in (0_u32..).zip(points) {
+        for (event, (_, edge, index)) in (0_u32..).zip(edges) {
             let item = &mut items[index as usize];
             match edge {
                 Edge::Call if item.unknown => {
                     item.call = event;
                     item.bit = unknown.len() as u32;
                     unknown.push(index);
-                    equal_before.push(latest_equal.insert(item.op, item.bit).unwrap_or(NONE));
+                    let duplicate = latest_with_input.insert(item.op, item.bit);
+                    equal_before.push(duplicate.unwrap_or(NONE));
                     events.push(Event::UnknownCall);
                 }
                 Edge::Call => {
@@ -170,15 +168,16 @@ impl<'a, M: Model> Sequence<'a, M> {
         sequence
     }
 
+    /// Assigns an id to each state that some operation needs, and records when it's last needed.
     fn find_needs(&mut self) {
         for item in &mut self.items {
             let Some(state) = item.ret.and_then(|ret| M::needs(item.op, ret)) else {
                 continue;
             };
 
-            let next = self.needs.len() as u32;
-            item.needs = *self.needed.entry(state).or_insert(next);
-            if item.needs == next {
+            let next_id = self.needs.len() as u32;
+            item.needs = *self.needed.entry(state).or_insert(next_id);
+            if item.needs == next_id {
                 self.needs.push(Need {
                     last_needed: 0,
                     producers: 0,
@@ -198,12 +197,12 @@ impl<'a, M: Model> Sequence<'a, M> {
             match M::leaves(item.op, item.ret) {
                 Leaves::Unchanged => {}
                 Leaves::Only(state) => {
-                    let Some(&number) = self.needed.get(&state) else {
+                    let Some(&state_id) = self.needed.get(&state) else {
                         continue;
                     };
-                    item.leaves = number;
+                    item.leaves = state_id;
 
-                    let need = &mut self.needs[number as usize];
+                    let need = &mut self.needs[state_id as usize];
                     need.producers += 1;
                     need.first_produced = need.first_produced.min(item.call);
                     need.last_produced = need.last_produced.max(item.call);
@@ -219,7 +218,6 @@ impl<'a, M: Model> Sequence<'a, M> {
             .sort_unstable_by_key(|wildcard| self.items[wildcard.index as usize].call);
     }
 
-    /// Iterates over `needed` in arbitrary order.
     #[expect(
         clippy::disallowed_methods,
         reason = "callers treat each state independently of the others"

@@ -487,7 +487,7 @@ proptest! {
     fn a_proof_without_its_reads_is_completed(operations in busy_operations()) {
         let expected = some_order_explains(&operations, 0, Busy::init());
         let operations: Vec<_> = operations.iter().collect();
-        let mut order = check_part::<Busy>(None, &operations, BUDGET_DEFAULT).order;
+        let mut order = check_partition::<Busy>(None, &operations, BUDGET_DEFAULT).order;
         order.retain(|&index| {
             let Operation { input, output, .. } = operations[index];
             !Busy::observes_only(input, output.as_ref())

@@ -1,5 +1,5 @@
-//! Finds contradictions without searching: replies from a state that couldn't exist yet, or was
-//! already gone.
+//! Finds contradictions without searching: replies that need a state which couldn't exist yet, or
+//! was already gone.
 //!
 //! Following Gibbons & Korach ("Testing shared memories", 1997), a state with only one producer
 //! lasts for one unbroken interval, in which the producer and everything that needs the state take
@@ -20,12 +20,9 @@ struct Zone {
     last: u32,
 }
 
-/// Operations that no order can contain together.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Contradiction {
-    /// The operation to report as unexplained.
     pub(super) at: u32,
-    /// The operations that contradict it.
     pub(super) because: Vec<u32>,
 }
 
@@ -43,27 +40,27 @@ impl Zone {
     }
 }
 
-/// Returning `None` doesn't prove that the history is linearizable.
+/// Looks for a direct contradiction. Finding none doesn't prove that the history is linearizable.
 pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Contradiction> {
-    let initial = sequence.needed.get(&M::init()).copied();
+    let initial_state = sequence.needed.get(&M::init()).copied();
 
     // A state that a wildcard might produce can appear at any time, so it proves nothing.
     let mut is_predictable = vec![true; sequence.needs.len()];
-    for (state, &number) in sequence.needed_states() {
-        is_predictable[number as usize] = !sequence
+    for (state, &state_id) in sequence.needed_states() {
+        is_predictable[state_id as usize] = !sequence
             .wildcards
             .iter()
             .any(|wildcard| (wildcard.can_produce)(state));
     }
 
-    // An operation needs a state before anything could have produced it.
+    // Look for an operation that needs a state before anything could have produced it.
     for (index, item) in (0_u32..).zip(&sequence.items) {
         if item.needs == NONE || !is_predictable[item.needs as usize] {
             continue;
         }
-        let is_possible = initial == Some(item.needs)
+        let is_produced_in_time = initial_state == Some(item.needs)
             || sequence.needs[item.needs as usize].first_produced < item.end;
-        if !is_possible {
+        if !is_produced_in_time {
             return Some(Contradiction {
                 at: index,
                 because: Vec::new(),
@@ -71,25 +68,32 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
         }
     }
 
-    // Two zones overlap, so the system would have been in two states at once.
-    let zones = find_zones(sequence, initial, &is_predictable);
+    // If two zones overlap, the system would have been in two states at once.
+    let zones = find_zones(sequence, initial_state, &is_predictable);
     if let Some([earlier, later]) = zones.windows(2).find(|pair| pair[1].from < pair[0].to) {
         return Some(earlier.contradicts([later.first, later.last]));
     }
 
-    // An operation lies within a zone but is impossible in its state.
+    find_conflict_within_zone(sequence, &zones)
+}
+
+/// Finds an operation that lies entirely within a zone, but needs or writes a different state.
+fn find_conflict_within_zone<M: Model>(
+    sequence: &Sequence<'_, M>,
+    zones: &[Zone],
+) -> Option<Contradiction> {
     for (index, item) in (0_u32..).zip(&sequence.items) {
         if item.end == NONE {
             continue;
         }
-        let after = zones.partition_point(|zone| zone.from <= item.call);
-        let Some(zone) = after.checked_sub(1).map(|at| &zones[at]) else {
+        let zones_started = zones.partition_point(|zone| zone.from <= item.call);
+        let Some(zone) = zones[..zones_started].last() else {
             continue;
         };
 
-        let needs_other = item.needs != NONE && item.needs != zone.state;
-        let leaves_other = item.overwrites && item.leaves != zone.state;
-        if item.end < zone.to && (needs_other || leaves_other) {
+        let needs_other_state = item.needs != NONE && item.needs != zone.state;
+        let writes_other_state = item.overwrites && item.leaves != zone.state;
+        if item.end < zone.to && (needs_other_state || writes_other_state) {
             return Some(zone.contradicts([index]));
         }
     }
@@ -99,14 +103,14 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
 /// Returns the non-empty zones, sorted by their start.
 fn find_zones<M: Model>(
     sequence: &Sequence<'_, M>,
-    initial: Option<u32>,
+    initial_state: Option<u32>,
     is_predictable: &[bool],
 ) -> Vec<Zone> {
     // Zones start out empty, with `from` not before `to`, until operations extend them.
     let mut zones = Vec::new();
-    for (number, need) in (0_u32..).zip(&sequence.needs) {
-        let is_initial = initial == Some(number);
-        let occurs_once = need.producers <= if is_initial { 0 } else { 1 };
+    for (state_id, need) in (0_u32..).zip(&sequence.needs) {
+        let is_initial = initial_state == Some(state_id);
+        let occurs_once = need.producers + usize::from(is_initial) <= 1;
         let mut zone = Zone {
             from: NONE,
             to: 0,
@@ -114,8 +118,8 @@ fn find_zones<M: Model>(
             first: NONE,
             last: NONE,
         };
-        if is_predictable[number as usize] && occurs_once {
-            zone.state = number;
+        if is_predictable[state_id as usize] && occurs_once {
+            zone.state = state_id;
             if is_initial {
                 zone.from = 0;
             }
@@ -124,11 +128,11 @@ fn find_zones<M: Model>(
     }
 
     for (index, item) in (0_u32..).zip(&sequence.items) {
-        for number in [item.needs, item.leaves] {
-            if number == NONE {
+        for state_id in [item.needs, item.leaves] {
+            if state_id == NONE {
                 continue;
             }
-            let zone = &mut zones[number as usize];
+            let zone = &mut zones[state_id as usize];
             if item.end < zone.from {
                 zone.from = item.end;
                 zone.first = index;

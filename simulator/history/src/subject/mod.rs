@@ -25,12 +25,11 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// The service's reply type.
     type Reply: 'static;
 
-    /// Whether this is a [`Service`] rather than a byte-level machine.
     #[doc(hidden)]
     const IS_TYPED: bool;
 
-    /// Returns the service in `machine`, or `None` if a previous service holds the state until a
-    /// migration.
+    /// Returns the service in `machine`, or `None` if its state hasn't been migrated from the
+    /// previous service yet.
     #[doc(hidden)]
     fn of(machine: &Self::Machine) -> Option<&Self>;
 
@@ -96,15 +95,15 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn request_text(bytes: &[u8]) -> String {
-        text::<<S as Service>::Request>(bytes)
+        format_message::<<S as Service>::Request>(bytes)
     }
 
     fn reply_text(bytes: &[u8]) -> String {
-        text::<<S as Service>::Reply>(bytes)
+        format_message::<<S as Service>::Reply>(bytes)
     }
 
     fn event_text(bytes: &[u8]) -> String {
-        text::<S::Event>(bytes)
+        format_message::<S::Event>(bytes)
     }
 
     fn reply_value(bytes: &[u8]) -> Option<Value> {
@@ -123,8 +122,8 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 }
 
-/// Maximum size of a random [`StateMachine`] request, in bytes.
-const RANDOM_REQUEST_MAX: usize = 40;
+const RANDOM_REQUEST_LEN_MAX: usize = 40;
+const HEX_BYTES_MAX: usize = 200;
 
 impl<M: StateMachine> Subject<Bytewise> for M {
     type Request = Bytes;
@@ -149,20 +148,20 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 
     fn draw(rng: &mut SmallRng) -> Result<Bytes, String> {
-        let len = rng.random_range(0..=RANDOM_REQUEST_MAX);
+        let len = rng.random_range(0..=RANDOM_REQUEST_LEN_MAX);
         Ok((0..len).map(|_| rng.random::<u8>()).collect())
     }
 
     fn request_text(bytes: &[u8]) -> String {
-        hexadecimal(bytes)
+        format_hex(bytes)
     }
 
     fn reply_text(bytes: &[u8]) -> String {
-        hexadecimal(bytes)
+        format_hex(bytes)
     }
 
     fn event_text(bytes: &[u8]) -> String {
-        hexadecimal(bytes)
+        format_hex(bytes)
     }
 
     fn reply_value(_: &[u8]) -> Option<Value> {
@@ -178,21 +177,21 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 }
 
-fn text<T: Message>(bytes: &[u8]) -> String {
+fn format_message<T: Message>(bytes: &[u8]) -> String {
     match decode::<T>(bytes) {
         Ok(value) => Value::of(&value).short(),
-        Err(_) => hexadecimal(bytes),
+        Err(_) => format_hex(bytes),
     }
 }
 
-fn hexadecimal(bytes: &[u8]) -> String {
+fn format_hex(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "nothing".to_owned();
     }
 
     let text: String = bytes
         .iter()
-        .take(200)
+        .take(HEX_BYTES_MAX)
         .map(|byte| format!("{byte:02x}"))
         .collect();
     shorten(&text)

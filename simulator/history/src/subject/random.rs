@@ -11,19 +11,16 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// Maximum length of a list or map.
-const ITEMS_MAX: usize = 3;
+const COLLECTION_LEN_MAX: usize = 3;
 
 /// From this depth, lists are empty and options are `None`, so that recursive types terminate.
 const DEPTH_MAX: u32 = 6;
 
-/// At this depth, the type is assumed to be infinitely recursive and the attempt fails.
-const TOO_DEEP: u32 = 40;
+const RECURSION_LIMIT: u32 = 40;
 
-/// Generation is retried because a type may reject some values of its fields.
 const ATTEMPTS: u32 = 100;
 
-/// Generates a value, or returns the last error after [`ATTEMPTS`] failures.
+/// Generates a value, retrying because a type may reject some values of its fields.
 pub(super) fn value<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String> {
     let mut last_error = String::new();
     for _ in 0..ATTEMPTS {
@@ -35,7 +32,6 @@ pub(super) fn value<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String
     Err(last_error)
 }
 
-/// A deserializer that invents its input.
 struct Random<'a> {
     rng: &'a mut SmallRng,
     depth: u32,
@@ -45,7 +41,7 @@ type Generated<T> = Result<T, Error>;
 
 impl Random<'_> {
     fn nested(&mut self) -> Generated<Random<'_>> {
-        if self.depth >= TOO_DEEP {
+        if self.depth >= RECURSION_LIMIT {
             return Err(Error::custom("the type is infinitely recursive"));
         }
         Ok(Random {
@@ -54,10 +50,10 @@ impl Random<'_> {
         })
     }
 
-    /// Stays below 100, so that it fits every integer type.
+    /// Returns a number that fits every integer type, and is usually very small.
     fn number(&mut self) -> u8 {
-        let below = if self.rng.random_bool(0.8) { 5 } else { 100 };
-        self.rng.random_range(0..below)
+        let limit = if self.rng.random_bool(0.8) { 5 } else { 100 };
+        self.rng.random_range(0..limit)
     }
 
     fn text(&mut self) -> &'static str {
@@ -78,16 +74,16 @@ impl Random<'_> {
         if self.depth >= DEPTH_MAX {
             0
         } else {
-            self.rng.random_range(0..=ITEMS_MAX)
+            self.rng.random_range(0..=COLLECTION_LEN_MAX)
         }
     }
 }
 
-macro_rules! draws {
-    ($($method:ident $visit:ident $draw:expr),* $(,)?) => {
+macro_rules! deserialize_scalars {
+    ($($method:ident $visit:ident $generate:expr),* $(,)?) => {
         $(fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Generated<V::Value> {
-            let draw: fn(&mut Self) -> _ = $draw;
-            visitor.$visit(draw(&mut self))
+            let generate: fn(&mut Self) -> _ = $generate;
+            visitor.$visit(generate(&mut self))
         })*
     };
 }
@@ -99,7 +95,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         Err(Error::custom("the type needs a self-describing format"))
     }
 
-    draws!(
+    deserialize_scalars!(
         deserialize_bool visit_bool |random| random.rng.random(),
         deserialize_i8 visit_i8 |random| random.number() as i8,
         deserialize_i16 visit_i16 |random| random.number().into(),
@@ -218,7 +214,6 @@ impl<'de> Deserializer<'de> for Random<'_> {
     }
 }
 
-/// The items of a list, tuple or map.
 struct Items<'a> {
     random: Random<'a>,
     remaining: usize,

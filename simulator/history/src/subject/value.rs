@@ -31,8 +31,7 @@ pub struct Difference {
     pub is_order: bool,
 }
 
-/// Maximum characters of a value to include in a message.
-const TEXT_MAX: usize = 300;
+const MESSAGE_CHARS_MAX: usize = 300;
 
 impl Value {
     /// Converts a value. A serialization error becomes a leaf.
@@ -52,6 +51,7 @@ impl Value {
         self.diff(other, "")
     }
 
+    /// Finds the first difference between two subtrees, which are both located at `path`.
     fn diff(&self, other: &Self, path: &str) -> Option<Difference> {
         match (self, other) {
             _ if self == other => None,
@@ -72,30 +72,28 @@ impl Value {
                 items.find_map(|(index, (a, b))| a.diff(b, &format!("{path}.{index}")))
             }
             (Self::List(left), Self::List(right)) => {
-                if sorted(left) == sorted(right) {
+                if sorted_texts(left) == sorted_texts(right) {
                     return Some(self.reordered(other, path));
                 }
                 let mut items = left.iter().zip(right).enumerate();
-                let found =
+                let difference =
                     items.find_map(|(index, (a, b))| a.diff(b, &format!("{path}[{index}]")));
                 // If no item differs, one list is a prefix of the other.
-                found.or_else(|| Some(self.mismatch(other, path)))
+                difference.or_else(|| Some(self.mismatch(other, path)))
             }
             (Self::Map(left), Self::Map(right)) => {
-                let left = by_key(left);
-                let right = by_key(right);
-                if !left
-                    .iter()
-                    .map(|(key, _)| key)
-                    .eq(right.iter().map(|(key, _)| key))
-                {
+                let left = sorted_entries(left);
+                let right = sorted_entries(right);
+                let left_keys = left.iter().map(|(key, _)| key);
+                let right_keys = right.iter().map(|(key, _)| key);
+                if !left_keys.eq(right_keys) {
                     return diff_keys(&left, &right, path);
                 }
 
                 let mut entries = left.iter().zip(&right);
-                let found = entries
+                let difference = entries
                     .find_map(|((key, a), (_, b))| a.diff(b, &format!("{path}[{}]", shorten(key))));
-                found.or_else(|| Some(self.reordered(other, path)))
+                difference.or_else(|| Some(self.reordered(other, path)))
             }
             _ => Some(self.mismatch(other, path)),
         }
@@ -119,7 +117,7 @@ impl Value {
 
 /// Truncates `text` to 300 characters.
 pub fn shorten(text: &str) -> String {
-    match text.char_indices().nth(TEXT_MAX) {
+    match text.char_indices().nth(MESSAGE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
@@ -142,7 +140,6 @@ fn diff_keys(left: &[Entry<'_>], right: &[Entry<'_>], path: &str) -> Option<Diff
     })
 }
 
-/// A map entry with its key formatted.
 type Entry<'a> = (String, &'a Value);
 
 fn first_missing<'a>(entries: &'a [Entry<'a>], from: &[Entry<'_>]) -> Option<&'a Entry<'a>> {
@@ -151,13 +148,13 @@ fn first_missing<'a>(entries: &'a [Entry<'a>], from: &[Entry<'_>]) -> Option<&'a
         .find(|(key, _)| from.iter().all(|(other, _)| other != key))
 }
 
-fn sorted(items: &[Value]) -> Vec<String> {
+fn sorted_texts(items: &[Value]) -> Vec<String> {
     let mut texts: Vec<String> = items.iter().map(ToString::to_string).collect();
     texts.sort_unstable();
     texts
 }
 
-fn by_key(map: &[(Value, Value)]) -> Vec<Entry<'_>> {
+fn sorted_entries(map: &[(Value, Value)]) -> Vec<Entry<'_>> {
     let mut entries: Vec<_> = map
         .iter()
         .map(|(key, value)| (key.to_string(), value))
@@ -167,21 +164,22 @@ fn by_key(map: &[(Value, Value)]) -> Vec<Entry<'_>> {
 }
 
 impl fmt::Display for Value {
-    /// Mimics a derived `Debug` implementation.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Leaf(text) => f.write_str(text),
             Self::Tuple(name, items) => {
                 f.write_str(name)?;
-                list(f, ["(", ")"], items, |f, item| write!(f, "{item}"))
+                write_delimited(f, ["(", ")"], items, |f, item| write!(f, "{item}"))
             }
-            Self::List(items) => list(f, ["[", "]"], items, |f, item| write!(f, "{item}")),
-            Self::Map(entries) => list(f, ["{", "}"], entries, |f, (key, value)| {
+            Self::List(items) => {
+                write_delimited(f, ["[", "]"], items, |f, item| write!(f, "{item}"))
+            }
+            Self::Map(entries) => write_delimited(f, ["{", "}"], entries, |f, (key, value)| {
                 write!(f, "{key}: {value}")
             }),
             Self::Struct(name, fields) => {
                 write!(f, "{name} ")?;
-                list(f, ["{ ", " }"], fields, |f, (name, value)| {
+                write_delimited(f, ["{ ", " }"], fields, |f, (name, value)| {
                     write!(f, "{name}: {value}")
                 })
             }
@@ -189,23 +187,22 @@ impl fmt::Display for Value {
     }
 }
 
-fn list<T>(
+fn write_delimited<T>(
     f: &mut fmt::Formatter<'_>,
     [open, close]: [&str; 2],
     items: &[T],
-    write: impl Fn(&mut fmt::Formatter<'_>, &T) -> fmt::Result,
+    write_item: impl Fn(&mut fmt::Formatter<'_>, &T) -> fmt::Result,
 ) -> fmt::Result {
     f.write_str(open)?;
     for (index, item) in items.iter().enumerate() {
         if index > 0 {
             f.write_str(", ")?;
         }
-        write(f, item)?;
+        write_item(f, item)?;
     }
     f.write_str(close)
 }
 
-/// A serializer that builds a [`Value`].
 #[derive(Clone, Copy, Debug)]
 struct Tree;
 
@@ -215,7 +212,7 @@ fn leaf(value: impl fmt::Debug) -> Result {
     Ok(Value::Leaf(format!("{value:?}")))
 }
 
-macro_rules! leaves {
+macro_rules! serialize_scalars {
     ($($method:ident $type:ty),*) => {
         $(fn $method(self, value: $type) -> Result {
             leaf(value)
@@ -226,15 +223,15 @@ macro_rules! leaves {
 impl Serializer for Tree {
     type Ok = Value;
     type Error = Error;
-    type SerializeSeq = Parts;
-    type SerializeTuple = Parts;
-    type SerializeTupleStruct = Parts;
-    type SerializeTupleVariant = Parts;
-    type SerializeMap = Entries;
-    type SerializeStruct = Fields;
-    type SerializeStructVariant = Fields;
+    type SerializeSeq = ItemsBuilder;
+    type SerializeTuple = ItemsBuilder;
+    type SerializeTupleStruct = ItemsBuilder;
+    type SerializeTupleVariant = ItemsBuilder;
+    type SerializeMap = MapBuilder;
+    type SerializeStruct = StructBuilder;
+    type SerializeStructVariant = StructBuilder;
 
-    leaves!(
+    serialize_scalars!(
         serialize_bool bool, serialize_char char, serialize_str &str, serialize_bytes &[u8],
         serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
         serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
@@ -279,22 +276,22 @@ impl Serializer for Tree {
         Ok(Value::Tuple(variant, vec![value.serialize(self)?]))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts> {
-        Ok(Parts {
+    fn serialize_seq(self, _: Option<usize>) -> Result<ItemsBuilder> {
+        Ok(ItemsBuilder {
             name: None,
             items: Vec::new(),
         })
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts> {
-        Ok(Parts {
+    fn serialize_tuple(self, _: usize) -> Result<ItemsBuilder> {
+        Ok(ItemsBuilder {
             name: Some(""),
             items: Vec::new(),
         })
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts> {
-        Ok(Parts {
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<ItemsBuilder> {
+        Ok(ItemsBuilder {
             name: Some(name),
             items: Vec::new(),
         })
@@ -306,22 +303,22 @@ impl Serializer for Tree {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts> {
-        Ok(Parts {
+    ) -> Result<ItemsBuilder> {
+        Ok(ItemsBuilder {
             name: Some(variant),
             items: Vec::new(),
         })
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Entries> {
-        Ok(Entries {
+    fn serialize_map(self, _: Option<usize>) -> Result<MapBuilder> {
+        Ok(MapBuilder {
             entries: Vec::new(),
             key: None,
         })
     }
 
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields> {
-        Ok(Fields {
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<StructBuilder> {
+        Ok(StructBuilder {
             name,
             fields: Vec::new(),
         })
@@ -333,8 +330,8 @@ impl Serializer for Tree {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Fields> {
-        Ok(Fields {
+    ) -> Result<StructBuilder> {
+        Ok(StructBuilder {
             name: variant,
             fields: Vec::new(),
         })
@@ -347,14 +344,14 @@ impl Serializer for Tree {
 }
 
 /// The items of a tuple, or of a list if `name` is `None`.
-struct Parts {
+struct ItemsBuilder {
     name: Option<&'static str>,
     items: Vec<Value>,
 }
 
-macro_rules! parts {
+macro_rules! impl_serialize_items {
     ($($trait:ident $method:ident),*) => {
-        $(impl ser::$trait for Parts {
+        $(impl ser::$trait for ItemsBuilder {
             type Ok = Value;
             type Error = Error;
 
@@ -373,19 +370,19 @@ macro_rules! parts {
     };
 }
 
-parts!(
+impl_serialize_items!(
     SerializeSeq serialize_element,
     SerializeTuple serialize_element,
     SerializeTupleStruct serialize_field,
     SerializeTupleVariant serialize_field
 );
 
-struct Entries {
+struct MapBuilder {
     entries: Vec<(Value, Value)>,
     key: Option<Value>,
 }
 
-impl ser::SerializeMap for Entries {
+impl ser::SerializeMap for MapBuilder {
     type Ok = Value;
     type Error = Error;
 
@@ -408,14 +405,14 @@ impl ser::SerializeMap for Entries {
     }
 }
 
-struct Fields {
+struct StructBuilder {
     name: &'static str,
     fields: Vec<(&'static str, Value)>,
 }
 
-macro_rules! fields {
+macro_rules! impl_serialize_struct {
     ($($trait:ident),*) => {
-        $(impl ser::$trait for Fields {
+        $(impl ser::$trait for StructBuilder {
             type Ok = Value;
             type Error = Error;
 
@@ -435,7 +432,7 @@ macro_rules! fields {
     };
 }
 
-fields!(SerializeStruct, SerializeStructVariant);
+impl_serialize_struct!(SerializeStruct, SerializeStructVariant);
 
 #[cfg(test)]
 mod tests {
@@ -483,7 +480,7 @@ mod tests {
         assert_eq!(Value::of(&book).to_string(), format!("{book:?}"));
         assert_eq!(
             Value::of(&"x".repeat(1000)).short().chars().count(),
-            TEXT_MAX + 1
+            MESSAGE_CHARS_MAX + 1
         );
     }
 

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use crate::Operation;
 use crate::linearizability::sequence::Edge;
 
-/// An operation in the order of one key.
 pub(super) struct Access {
-    /// Index into the whole history.
     pub(super) index: usize,
     pub(super) is_read: bool,
 }
 
-/// Returns `None` if the orders contradict each other or the recorded times.
+/// Merges the per-key `orders`, or returns `None` if they contradict each other or the recorded
+/// times.
 pub(super) fn merge<Op, Ret>(
     operations: &[&Operation<Op, Ret>],
     orders: &[Vec<Access>],
@@ -29,33 +28,34 @@ pub(super) fn merge<Op, Ret>(
     events.sort_unstable();
 
     // Place each operation when it returns, after a depth-first walk of its predecessors.
-    let mut places = vec![Place::NotInvoked; operations.len()];
+    let mut statuses = vec![Status::NotInvoked; operations.len()];
     let mut merged = Vec::with_capacity(operations.len());
     for (_, edge, index) in events {
         if edge == Edge::Call {
-            places[index] = Place::InFlight;
+            statuses[index] = Status::InFlight;
             continue;
         }
 
-        let mut path = vec![index];
-        while let Some(&index) = path.last() {
-            match places[index] {
-                Place::NotInvoked => return None,
-                Place::Placed => _ = path.pop(),
-                Place::InFlight => {
-                    places[index] = Place::Awaited;
-                    for &before in &predecessors[index] {
-                        match places[before] {
-                            Place::Placed => {}
-                            Place::InFlight => path.push(before),
-                            Place::NotInvoked | Place::Awaited => return None,
+        let mut stack = vec![index];
+        while let Some(&current) = stack.last() {
+            match statuses[current] {
+                Status::NotInvoked => return None,
+                Status::Placed => _ = stack.pop(),
+                Status::InFlight => {
+                    statuses[current] = Status::AwaitingPredecessors;
+                    for &predecessor in &predecessors[current] {
+                        match statuses[predecessor] {
+                            Status::Placed => {}
+                            Status::InFlight => stack.push(predecessor),
+                            // The predecessor starts too late, or is part of a cycle.
+                            Status::NotInvoked | Status::AwaitingPredecessors => return None,
                         }
                     }
                 }
-                Place::Awaited => {
-                    places[index] = Place::Placed;
-                    merged.push(index);
-                    path.pop();
+                Status::AwaitingPredecessors => {
+                    statuses[current] = Status::Placed;
+                    merged.push(current);
+                    stack.pop();
                 }
             }
         }
@@ -84,10 +84,9 @@ fn predecessors(len: usize, orders: &[Vec<Access>]) -> Vec<BTreeSet<usize>> {
 }
 
 #[derive(Clone, Copy)]
-enum Place {
+enum Status {
     NotInvoked,
     InFlight,
-    /// Waiting for its predecessors to be placed.
-    Awaited,
+    AwaitingPredecessors,
     Placed,
 }

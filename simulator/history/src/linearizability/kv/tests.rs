@@ -96,11 +96,18 @@ fn only_canonical_decimal_values_are_numbers() {
         ("-0", false),
         ("", false),
     ] {
-        assert_eq!(number(&Some(text.into())).is_some(), is_number, "{text}");
+        assert_eq!(
+            parse_counter(&Some(text.into())).is_some(),
+            is_number,
+            "{text}"
+        );
     }
-    assert_eq!(number(&Some("-9223372036854775808".into())), Some(i64::MIN));
-    assert_eq!(number(&Some("9223372036854775808".into())), None);
-    assert_eq!(number(&None), Some(0));
+    assert_eq!(
+        parse_counter(&Some("-9223372036854775808".into())),
+        Some(i64::MIN)
+    );
+    assert_eq!(parse_counter(&Some("9223372036854775808".into())), None);
+    assert_eq!(parse_counter(&None), Some(0));
 }
 
 #[test]

@@ -1,5 +1,3 @@
-//! Search configurations, and when one dominates another.
-
 use crate::linearizability::Model;
 use crate::linearizability::bits::Bits;
 use crate::linearizability::sequence::{Event, NONE, Sequence};
@@ -21,6 +19,7 @@ impl Cursor {
             .filter(|&index| index != NONE)
     }
 
+    /// Moves forward or backward to just before `event`, replaying or undoing the events between.
     pub(super) fn move_to<M: Model>(&mut self, event: u32, sequence: &Sequence<'_, M>) {
         while self.event < event {
             match sequence.events[self.event as usize] {
@@ -42,26 +41,23 @@ impl Cursor {
     }
 }
 
-/// A configuration of the search.
 #[derive(Clone)]
 pub(super) struct Node<S> {
     pub(super) state: S,
     /// In-flight writes that are already in the order, excluding those with an unknown outcome.
     pub(super) placed: Bits,
     pub(super) merit: Merit,
-    /// Index of the last step in `Search::steps`.
     pub(super) trace: u32,
 }
 
-/// Ranks configurations that are otherwise equal.
+/// What decides which of two configurations with the same state and placed writes is better.
 #[derive(Clone)]
 pub(super) struct Merit {
     /// Unknown-outcome operations already in the order. Fewer is better.
     pub(super) used: Bits,
     /// In-flight reads already in the order. More is better.
     pub(super) seen: Bits,
-    /// An unplaced blind write invoked before this event can still be hidden behind a later one.
-    /// Higher is better.
+    /// A blind write invoked before this event can still be hidden. Higher is better.
     pub(super) hidden_before: u32,
     pub(super) freedom: Freedom,
 }
@@ -69,16 +65,31 @@ pub(super) struct Merit {
 /// What may be placed next. Each variant allows everything that the previous ones do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freedom {
-    /// The last step was a blind write that nothing has observed, so another can't follow it.
+    /// Anything but a blind write, because the last step was one that nothing has observed yet.
     Unseen,
-    /// Something has been placed since the last event, so hiding the awaited operation has already
-    /// been tried.
+    /// Anything, but hiding the awaited operation was already tried before the last step.
     Started,
-    /// Anything may come next.
     All,
 }
 
+impl<S> Node<S> {
+    pub(super) fn root(state: S) -> Self {
+        Self {
+            state,
+            placed: Bits::default(),
+            merit: Merit {
+                used: Bits::default(),
+                seen: Bits::default(),
+                hidden_before: 0,
+                freedom: Freedom::All,
+            },
+            trace: NONE,
+        }
+    }
+}
+
 impl Merit {
+    /// Returns whether `self` is at least as good as `other` in every respect.
     pub(super) fn dominates(&self, other: &Self) -> bool {
         self.hidden_before >= other.hidden_before
             && self.freedom >= other.freedom
