@@ -430,18 +430,18 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
             hold_seconds: settings.hold_seconds,
         });
 
-    let watched_node = node.clone();
-    let shutdown_signal = async move {
+    let watched = node.clone();
+    let stop = async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
-            _ = watched_node.stopped() => {}
+            _ = watched.stopped() => {}
         }
     };
 
     let listener = TcpListener::bind(args.listen).await?;
     axum::serve(listener, router)
-        .with_graceful_shutdown(shutdown_signal)
+        .with_graceful_shutdown(stop)
         .await?;
 
     // All requests have been answered by now. If the node failed, this returns its error.
