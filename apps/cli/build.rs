@@ -22,8 +22,8 @@ fn packaged_commit() -> Option<String> {
     rest.split('"').nth(1).map(str::to_owned)
 }
 
-/// `None` if git fails, or if this file is untracked, which means that the repository is another
-/// project's.
+/// Asks git for the current commit. Returns `None` if git fails or doesn't track this file, in
+/// which case the repository is another project's.
 fn checked_out_commit() -> Option<String> {
     let git = |arguments: &[&str]| {
         let output = Command::new("git")
@@ -38,9 +38,9 @@ fn checked_out_commit() -> Option<String> {
 
     // Git appends to the reflog on every commit and checkout. Watching a missing file would rerun
     // this script on every build.
-    let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    if fs::exists(&log).ok()? {
-        println!("cargo::rerun-if-changed={log}");
+    let reflog = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
+    if fs::exists(&reflog).ok()? {
+        println!("cargo::rerun-if-changed={reflog}");
     }
 
     git(&["rev-parse", "HEAD"])

@@ -138,7 +138,8 @@ enum KvCommand {
 /// The cluster drops a watch after this long without contact.
 const WATCH_EXPIRY: Duration = Duration::from_secs(60);
 
-const RESCAN: &str = "Read the current values with `hovercraft kv scan`, then restart the watch.";
+const RESCAN_ADVICE: &str =
+    "Read the current values with `hovercraft kv scan`, then restart the watch.";
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let seconds = text
@@ -188,7 +189,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 
 impl KvCommand {
     fn into_request(self, hex: bool) -> Result<Request, Failure> {
-        let bytes = |text: OsString| -> Result<Bytes, Failure> {
+        let parse_bytes = |text: OsString| -> Result<Bytes, Failure> {
             if hex {
                 from_hex(&text.to_string_lossy()).map(Bytes::from)
             } else {
@@ -197,20 +198,22 @@ impl KvCommand {
         };
         let value = |text: OsString| -> Result<Bytes, Failure> {
             if text == "-" {
-                read_value(hex)
+                read_value_from_stdin(hex)
             } else {
-                bytes(text)
+                parse_bytes(text)
             }
         };
 
         Ok(match self {
-            Self::Get { key } => Request::Get { key: bytes(key)? },
+            Self::Get { key } => Request::Get {
+                key: parse_bytes(key)?,
+            },
             Self::Set {
                 key,
                 value: text,
                 ttl: None,
             } => Request::Set {
-                key: bytes(key)?,
+                key: parse_bytes(key)?,
                 value: value(text)?,
             },
             Self::Set {
@@ -218,11 +221,13 @@ impl KvCommand {
                 value: text,
                 ttl: Some(ttl),
             } => Request::SetFor {
-                key: bytes(key)?,
+                key: parse_bytes(key)?,
                 value: value(text)?,
                 ttl,
             },
-            Self::Del { key } => Request::Del { key: bytes(key)? },
+            Self::Del { key } => Request::Del {
+                key: parse_bytes(key)?,
+            },
             Self::Cas {
                 key,
                 expected,
@@ -236,7 +241,7 @@ impl KvCommand {
                             "with --absent, cas takes two arguments: KEY NEW",
                         ));
                     }
-                    (Some(expected), Some(new)) => (Some(bytes(expected)?), new),
+                    (Some(expected), Some(new)) => (Some(parse_bytes(expected)?), new),
                     _ => {
                         return Err(Failure::usage(
                             "cas takes three arguments: KEY EXPECTED NEW",
@@ -244,13 +249,13 @@ impl KvCommand {
                     }
                 };
                 Request::Cas {
-                    key: bytes(key)?,
+                    key: parse_bytes(key)?,
                     expect,
                     new: value(new)?,
                 }
             }
             Self::Incr { key, by } => Request::Incr {
-                key: bytes(key)?,
+                key: parse_bytes(key)?,
                 delta: by,
             },
             Self::Scan {
@@ -258,8 +263,8 @@ impl KvCommand {
                 limit,
                 ..
             } => {
-                let start = bytes(prefix)?;
-                let end = after_prefix(&start);
+                let start = parse_bytes(prefix)?;
+                let end = prefix_end(&start);
                 Request::Scan { start, end, limit }
             }
             Self::Scan {
@@ -268,15 +273,15 @@ impl KvCommand {
                 to,
                 limit,
             } => {
-                let start = from.map(bytes).transpose()?.unwrap_or_default();
+                let start = from.map(parse_bytes).transpose()?.unwrap_or_default();
                 Request::Scan {
                     start,
-                    end: to.map(bytes).transpose()?,
+                    end: to.map(parse_bytes).transpose()?,
                     limit,
                 }
             }
             Self::Watch { prefix } => Request::Watch {
-                prefix: bytes(prefix)?,
+                prefix: parse_bytes(prefix)?,
             },
             Self::Quota { mebibytes } => Request::Quota {
                 bytes: mebibytes.map(|count| u64::from(count) << 20),
@@ -286,10 +291,10 @@ impl KvCommand {
 }
 
 /// The smallest key greater than every key that starts with `prefix`, if there is one.
-fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
-    let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
+fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+    let last_below_max = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end = prefix[..=last_below_max].to_vec();
+    end[last_below_max] += 1;
     Some(end.into())
 }
 
@@ -411,6 +416,8 @@ impl Store {
         }
     }
 
+    /// Starts a watch and prints changes until stdout closes. Fails if a change may have been
+    /// missed.
     fn watch(&mut self, request: &Request) -> Result<ExitCode, Failure> {
         let Response::Watching = self.call(request)? else {
             return Err(unexpected_reply());
@@ -440,7 +447,7 @@ impl Store {
                 "No node has confirmed it for {} s, so changes may be missing.",
                 silence.as_secs()
             ))
-            .todo(RESCAN)
+            .todo(RESCAN_ADVICE)
     }
 
     fn session_ended(&self) -> Failure {
@@ -454,10 +461,11 @@ impl Store {
                 "The session has ended. That happens if the cluster cannot reach this process for \
                  {WATCH_EXPIRY:?}, has too many clients, or was restored or recovered."
             ))
-            .todo(RESCAN)
+            .todo(RESCAN_ADVICE)
     }
 
-    /// Fetches the range page by page, because replies are limited in size.
+    /// Prints up to `limit` entries, fetching them page by page because replies are limited in
+    /// size.
     fn scan(
         &mut self,
         mut start: Bytes,
@@ -467,8 +475,8 @@ impl Store {
         let format = self.format;
         let mut pairs = Vec::new();
         let mut remaining = limit;
-        let mut more = true;
-        while more && remaining > 0 {
+        let mut has_more = true;
+        while has_more && remaining > 0 {
             let request = Request::Scan {
                 start: start.clone(),
                 end: end.clone(),
@@ -490,13 +498,13 @@ impl Store {
                     ));
                 }
             }
-            more = page.next.is_some();
+            has_more = page.next.is_some();
             start = page.next.unwrap_or_default();
         }
 
         if format.json {
-            say(json!({ "pairs": pairs, "more": more }));
-        } else if more {
+            say(json!({ "pairs": pairs, "more": has_more }));
+        } else if has_more {
             let next = format.text(&start);
             tell(format_args!(
                 "stopped after {limit} keys: continue with --from {next}, or raise --limit"
@@ -513,7 +521,7 @@ fn missed_changes(count: u64) -> Failure {
              changes, and none larger than `limits.reply_max`.",
             MESSAGE_BYTES_MAX >> 20
         ))
-        .todo(RESCAN)
+        .todo(RESCAN_ADVICE)
 }
 
 fn too_long(error: CodecError) -> Failure {
@@ -528,7 +536,7 @@ fn unexpected_reply() -> Failure {
         .todo("Check the `service` column of `hovercraft status`; start the cluster with --app kv.")
 }
 
-fn read_value(hex: bool) -> Result<Bytes, Failure> {
+fn read_value_from_stdin(hex: bool) -> Result<Bytes, Failure> {
     let input = read_stdin()?;
     if hex {
         from_hex(&String::from_utf8_lossy(&input)).map(Bytes::from)
@@ -543,10 +551,10 @@ mod tests {
 
     #[test]
     fn a_prefix_ends_before_the_next_greater_key() {
-        assert_eq!(after_prefix(b"ab"), Some(Bytes::from_static(b"ac")));
-        assert_eq!(after_prefix(b"a\xff\xff"), Some(Bytes::from_static(b"b")));
-        assert_eq!(after_prefix(b"\xff"), None);
-        assert_eq!(after_prefix(b""), None);
+        assert_eq!(prefix_end(b"ab"), Some(Bytes::from_static(b"ac")));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(Bytes::from_static(b"b")));
+        assert_eq!(prefix_end(b"\xff"), None);
+        assert_eq!(prefix_end(b""), None);
     }
 
     #[test]

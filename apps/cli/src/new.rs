@@ -35,7 +35,9 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let write_failed = |path: &Path, error: std::io::Error| {
         Failure::new(format!("cannot write {}: {error}", path.display()))
     };
-    if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some()) {
+
+    let is_occupied = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+    if is_occupied {
         return Err(
             Failure::usage(format!("{} exists and is not empty", path.display()))
                 .todo("Choose another name, or another directory with --path DIRECTORY."),
@@ -46,7 +48,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
         let file = path.join(name);
         let directory = file.parent().unwrap_or(&path);
         trusted::create_directory(directory).map_err(|error| write_failed(directory, error))?;
-        trusted::write(&file, fill(text, &args.name, &dependency))
+        trusted::write(&file, fill_template(text, &args.name, &dependency))
             .map_err(|error| write_failed(&file, error))?;
     }
 
@@ -76,22 +78,20 @@ fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
     };
 
     let path = checkout.join("framework/hovercraft");
-    let found = path
+    let absolute = path
         .canonicalize()
         .ok()
         .filter(|path| path.join("Cargo.toml").is_file());
-    let found = found.as_deref().and_then(Path::to_str).ok_or_else(|| {
+    let absolute = absolute.as_deref().and_then(Path::to_str).ok_or_else(|| {
         Failure::usage(format!("HovercRaft was not found at {}", path.display()))
             .todo("Pass the root directory of a checkout to --from-path.")
     })?;
 
-    Ok(format!(
-        "{{ path = \"{}\" }}",
-        found.replace('\\', "\\\\").replace('"', "\\\"")
-    ))
+    let escaped = absolute.replace('\\', "\\\\").replace('"', "\\\"");
+    Ok(format!("{{ path = \"{escaped}\" }}"))
 }
 
-fn fill(text: &str, name: &str, dependency: &str) -> String {
+fn fill_template(text: &str, name: &str, dependency: &str) -> String {
     text.replace("book", name)
         .replace("Book", &type_name(name))
         .replace("{hovercraft}", dependency)
@@ -120,6 +120,8 @@ fn parse_name(text: &str) -> Result<String, String> {
         );
     }
 
+    // The template's `Book` type is renamed after the project, so it must not clash with another
+    // word there.
     let type_name = type_name(text);
     let is_taken = MAIN
         .split(|c: char| !c.is_ascii_alphanumeric())
@@ -137,7 +139,7 @@ mod tests {
     #[test]
     fn the_project_has_the_name_everywhere() {
         for (_, text) in FILES {
-            let filled = fill(text, "order-shelf", "\"0.1.0\"");
+            let filled = fill_template(text, "order-shelf", "\"0.1.0\"");
             assert!(
                 !filled.to_lowercase().contains("book") && !filled.contains("{hovercraft}"),
                 "{filled}"
@@ -149,7 +151,7 @@ mod tests {
             ("src/main.rs", 1),
             "a name with a hyphen is no identifier"
         );
-        let main = fill(main, "order-shelf", "");
+        let main = fill_template(main, "order-shelf", "");
         assert!(
             main.contains("struct OrderShelf(")
                 && main.contains("hovercraft::main(\"order-shelf\", OrderShelf::default)")

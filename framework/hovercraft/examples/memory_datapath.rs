@@ -1,6 +1,6 @@
-//! A custom datapath: network cards and a switch, all in the memory of one process. It's structured
-//! like a kernel-bypass driver. Each card lends frames from its own pool, and no datagram goes
-//! through a socket.
+//! A custom datapath with network cards and a switch, all in the memory of one process. Like a
+//! kernel-bypass driver, each card lends frames from its own pool, and no datagram goes through a
+//! socket.
 //!
 //! `cargo run -p hovercraft --features conformance --example memory_datapath` runs the conformance
 //! suite against it, and then a three-node cluster.
@@ -22,12 +22,12 @@ use serde::{Deserialize, Serialize};
 /// How many free frames a card keeps.
 const POOL_MAX: usize = 1024;
 /// Per-frame overhead charged to the receive buffer, so that empty datagrams also fill it.
-const FRAME_COST: usize = 64;
+const FRAME_OVERHEAD: usize = 64;
 
 /// The switch, which connects all cards in this process.
 static CARDS: Mutex<Vec<Weak<Card>>> = Mutex::new(Vec::new());
 
-/// A buffer for one datagram, which is returned to its card's pool.
+/// A buffer for one datagram, lent from a card's pool.
 #[derive(Debug)]
 struct Frame {
     payload: Vec<u8>,
@@ -54,7 +54,6 @@ impl Buffer for Frame {
     }
 }
 
-/// The receive queue of one socket.
 #[derive(Debug)]
 struct Queue {
     options: SocketOptions,
@@ -70,11 +69,12 @@ struct Queued {
     frame: Box<Frame>,
 }
 
-/// A socket pair that holds one byte while its queue is non-empty, for an event loop to poll.
+/// A socket pair that is readable while its queue is non-empty, so that an event loop can poll the
+/// queue.
 #[derive(Debug)]
 struct Doorbell {
-    button: UnixDatagram,
-    bell: UnixDatagram,
+    writer: UnixDatagram,
+    reader: UnixDatagram,
 }
 
 /// The "hardware": everything that a datapath's owner shares with other threads.
@@ -122,9 +122,9 @@ impl Card {
         if queue.frames.is_empty()
             && let Some(doorbell) = self.doorbells[socket].get()
         {
-            _ = doorbell.button.send(&[0]);
+            _ = doorbell.writer.send(&[0]);
         }
-        queue.bytes += payload.len() + FRAME_COST;
+        queue.bytes += payload.len() + FRAME_OVERHEAD;
         queue.frames.push_back(Queued {
             from,
             arrived: self.clock.now(),
@@ -173,7 +173,6 @@ impl Sender for Card {
     fn set_source(&self, _: SocketId, _: Option<IpAddr>) {}
 }
 
-/// The driver of one card.
 #[derive(Debug)]
 struct Memory(Arc<Card>);
 
@@ -232,7 +231,7 @@ impl Datapath for Memory {
         } in queue.frames.drain(..taken)
         {
             let len = frame.payload.len();
-            queue.bytes -= len + FRAME_COST;
+            queue.bytes -= len + FRAME_OVERHEAD;
 
             if len > queue.options.datagram_max {
                 queue.counters.datagrams_dropped_too_long += 1;
@@ -247,7 +246,7 @@ impl Datapath for Memory {
         if queue.frames.is_empty()
             && let Some(doorbell) = self.0.doorbells[socket.0].get()
         {
-            _ = doorbell.bell.recv(&mut [0]);
+            _ = doorbell.reader.recv(&mut [0]);
         }
         Ok(taken)
     }
@@ -297,12 +296,12 @@ impl Datapath for Memory {
     }
 
     fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
-        let (button, bell) = UnixDatagram::pair().ok()?;
-        button.set_nonblocking(true).ok()?;
-        bell.set_nonblocking(true).ok()?;
+        let (writer, reader) = UnixDatagram::pair().ok()?;
+        writer.set_nonblocking(true).ok()?;
+        reader.set_nonblocking(true).ok()?;
 
-        let doorbell = self.0.doorbells[socket.0].get_or_init(|| Doorbell { button, bell });
-        Some(doorbell.bell.as_fd())
+        let doorbell = self.0.doorbells[socket.0].get_or_init(|| Doorbell { writer, reader });
+        Some(doorbell.reader.as_fd())
     }
 }
 
@@ -310,7 +309,6 @@ fn provider() -> Provider {
     Provider::new("memory", Memory::open)
 }
 
-/// An ordinary service, unaware of the datapath.
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
 
@@ -333,7 +331,6 @@ impl Service for Counter {
     }
 }
 
-/// Configures three nodes to use the datapath.
 fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
     provider().register();
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
@@ -358,10 +355,9 @@ fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut client = Client::<Counter>::connect(&config.client_options())?;
     for expected in 1..=1000 {
         assert_eq!(client.call(&1), Ok(expected));
-        if expected >= 500
-            && nodes.len() == 3
-            && let Some(leader) = nodes.iter().position(|node| node.is_leader())
-        {
+
+        let should_stop_leader = expected >= 500 && nodes.len() == 3;
+        if should_stop_leader && let Some(leader) = nodes.iter().position(|node| node.is_leader()) {
             drop(nodes.remove(leader));
         }
     }

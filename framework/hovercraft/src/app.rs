@@ -23,7 +23,7 @@ use crate::subcommand::Command;
 /// A service, along with the settings that command-line tools need to run, test and benchmark it.
 ///
 /// Call [`run`](Self::run) to use it as your binary's command line, or add it to a
-/// [`BuildInfo`](crate::BuildInfo) with other services.
+/// [`Program`](crate::Program) with other services.
 ///
 /// ```no_run
 /// # use hovercraft::App;
@@ -32,7 +32,7 @@ use crate::subcommand::Command;
 /// App::new("registers", Registers::default).suggest("status").run()
 /// # }
 /// ```
-#[must_use = "an `App` does nothing until it runs, or is added to a `BuildInfo`"]
+#[must_use = "an `App` does nothing until it runs, or is added to a `Program`"]
 pub struct App<S, K> {
     app: AnyApp,
     new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -114,7 +114,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Makes `up` also start a front end, which is a proxy that clients connect to over TCP.
     ///
-    /// `up` runs the [custom command](crate::BuildInfo::command) named `command` with
+    /// `up` runs the [custom command](crate::Program::command) named `command` with
     /// `--config FILE --listen ADDRESS`. It then passes the proxy's port to `client`, which returns
     /// a client command line to suggest to the user.
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
@@ -133,7 +133,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// same one.
     ///
     /// By default, [`run`](Self::run) simulates the service with its [requests](Self::requests).
-    /// There is no default for an app that is [added to a `BuildInfo`](crate::BuildInfo::app).
+    /// There is no default for an app that is [added to a `Program`](crate::Program::app).
     ///
     /// ```no_run
     /// # use hovercraft::App;
@@ -155,16 +155,16 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Runs the command line for this service alone, under its name, and returns the exit code.
     ///
     /// # Panics
-    /// Panics if an `App` or `BuildInfo` has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run(self) -> ExitCode {
         self.run_from(std::env::args_os())
     }
 
     /// Like [`run`](Self::run), but with explicit arguments. See
-    /// [`BuildInfo::run_from`](crate::BuildInfo::run_from).
+    /// [`Program::run_from`](crate::Program::run_from).
     ///
     /// # Panics
-    /// Panics if an `App` or `BuildInfo` has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
@@ -172,10 +172,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     /// Runs a [`Command`] that your own parser produced, and returns its exit code. See
-    /// [`BuildInfo::run_command`](crate::BuildInfo::run_command).
+    /// [`Program::run_command`](crate::Program::run_command).
     ///
     /// # Panics
-    /// Panics if an `App` or `BuildInfo` has already run in this process.
+    /// Panics if an `App` or `Program` has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
         let name = self.app.name.clone();
         self.into_contents()
@@ -184,8 +184,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Wraps this app as the only service, filling in the default requests and simulation.
     fn into_contents(mut self) -> Contents {
-        // Not every type can be generated. If this one can't, commands that need requests report
-        // it.
+        // Not every request type can be generated. In that case, the commands that need requests
+        // report an error.
         if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
             self = self.requests(|rng, _| {
                 S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
@@ -197,8 +197,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             let new = Arc::clone(&self.new);
             let check = simulator::check::<S, K>(move || new());
             let check = match self.app.requests.clone() {
-                Some(generate) => check
-                    .encoded_requests(move |rng, client| generate(rng, client.number() as u64).1),
+                Some(generate) => check.encoded_requests(move |rng, client| {
+                    let (_, request) = generate(rng, client.number() as u64);
+                    request
+                }),
                 None => check,
             };
             self.simulation = Some(check.into());

@@ -43,7 +43,7 @@ impl Contents {
             let is_overridden = catalog
                 .commands
                 .iter()
-                .any(|own| own.name() == command.name());
+                .any(|custom| custom.name() == command.name());
             if !is_overridden {
                 catalog.commands.push(command);
             }
@@ -52,7 +52,6 @@ impl Contents {
     }
 }
 
-/// Returns the commands provided by the enabled features.
 pub(crate) fn optional_commands() -> Vec<Command> {
     vec![
         #[cfg(feature = "http")]

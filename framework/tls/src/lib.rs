@@ -18,8 +18,8 @@ pub struct Tls {
     chain: FileWatch,
     key: FileWatch,
     protocols: &'static [&'static str],
-    /// The last reload failed. We retry even if the files are unchanged, because the problem may
-    /// lie elsewhere, such as in their directory's permissions.
+    /// Whether the last reload failed. It's retried even if the files are unchanged, because the
+    /// problem may lie elsewhere, such as in their directory's permissions.
     is_outdated: bool,
     current: Arc<Certified>,
 }
@@ -62,9 +62,9 @@ impl Tls {
         // Don't short-circuit, because each watch has to consume its own change.
         let has_changed = self.chain.has_changed() | self.key.has_changed();
         if has_changed || self.is_outdated {
-            let read = Certified::read(self.chain.path(), self.key.path(), self.protocols);
-            self.is_outdated = read.is_err();
-            match read {
+            let reloaded = Certified::read(self.chain.path(), self.key.path(), self.protocols);
+            self.is_outdated = reloaded.is_err();
+            match reloaded {
                 Ok(new) => {
                     tracing::info!("reloaded the certificate");
                     self.current = Arc::new(new);

@@ -18,10 +18,11 @@ pub(super) struct RunningCommand {
 }
 
 impl RunningCommand {
-    /// This process must [adopt orphans](child::adopt_orphans), or `kill` can miss descendants.
+    /// Spawns the command with the fencing `token` in its environment. This process must [adopt
+    /// orphans](child::adopt_orphans), or `kill` can miss descendants.
     ///
-    /// Call this on the main thread: the kernel kills the child when the spawning thread exits,
-    /// which keeps it from outliving a `kill -9` of this process.
+    /// Call this on the main thread, because the kernel kills the child when the spawning thread
+    /// exits. That keeps it from outliving a `kill -9` of this process.
     pub(super) fn start(argv: &[OsString], token: u64) -> io::Result<Self> {
         let (child, _tether) = child::spawn(
             Command::new(&argv[0])

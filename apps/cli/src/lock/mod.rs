@@ -78,21 +78,21 @@ pub(crate) struct Args {
     command: Vec<OsString>,
 }
 
-/// The lock wasn't free in time. Matches `timeout`.
+/// The same code as in `timeout(1)`.
 const EXIT_BUSY: u8 = 124;
-/// `lock` itself failed. Matches `timeout` and `env`.
+/// The same code as in `timeout(1)` and `env(1)`.
 const EXIT_LOCK_FAILED: u8 = 125;
 const EXIT_NOT_STARTED: u8 = 127;
 
 const WHY_DELAYED: &str = "the cluster has just been started empty, restored or recovered, and an \
                            earlier holder may still be running";
 
-/// The command gets SIGTERM with `1 / TERMINATE_AT` of the lease left.
-const TERMINATE_AT: u32 = 4;
-/// The command gets SIGKILL with `1 / KILL_AT` of the lease left.
-const KILL_AT: u32 = 20;
+/// The command gets SIGTERM when only this fraction of the lease is left.
+const SIGTERM_LEASE_DIVISOR: u32 = 4;
+/// The command gets SIGKILL when only this fraction of the lease is left.
+const SIGKILL_LEASE_DIVISOR: u32 = 20;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for leaving the lock's queue. Kept short because it adds to `--wait`.
+/// For leaving the lock's queue. Kept short because it adds to `--wait`.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
@@ -124,9 +124,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     }
 
     let clock = Clock::new();
-    let limit = args.wait.filter(|wait| !wait.is_zero());
-    let config = match limit {
-        Some(limit) => args.cluster.load_within(limit)?,
+    let max_wait = args.wait.filter(|wait| !wait.is_zero());
+    let config = match max_wait {
+        Some(max_wait) => args.cluster.load_within(max_wait)?,
         None => args.cluster.load()?,
     };
     let lookup_time = clock.now().since(Instant::ZERO);
@@ -142,8 +142,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 
     let options = ClientOptions {
         session_expiry: Some(args.lease),
-        // Retry early, because a new request starts a later lease than an old one that is finally
-        // answered.
+        // A lease is counted from its request, so a fresh request is worth more than a late reply.
         timeout: args.lease / 3,
         ..options
     };
@@ -154,7 +153,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let started = holder.client.now();
     let limits = WaitLimits {
         silence: config.client_options().timeout,
-        deadline: limit.map_or(Instant::FAR_FUTURE, |wait| {
+        deadline: max_wait.map_or(Instant::FAR_FUTURE, |wait| {
             started + wait.saturating_sub(lookup_time)
         }),
     };
@@ -167,7 +166,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     Ok(result.map_or_else(|abort| abort.code.into(), exit_code))
 }
 
-/// If the command died of SIGINT, so does this process, so that a calling shell script stops too.
+/// Converts the command's status to an exit code, as a shell would. If the command died of SIGINT,
+/// so does this process, so that a calling script stops too.
 fn exit_code(status: ExitStatus) -> ExitCode {
     let Some(signal) = status.signal() else {
         return (status.code().unwrap_or_default() as u8).into();
@@ -178,13 +178,11 @@ fn exit_code(status: ExitStatus) -> ExitCode {
     (128 + signal as u8).into()
 }
 
-/// Identifies this process in `--list`.
 fn owner() -> String {
-    let host: String = hovercraft_platform::machine::names()
-        .host
-        .chars()
-        .take(60)
-        .collect();
+    const HOST_CHARS_MAX: usize = 60;
+
+    let full_host = hovercraft_platform::machine::names().host;
+    let host: String = full_host.chars().take(HOST_CHARS_MAX).collect();
     format!("{host}, pid {}", std::process::id())
 }
 
@@ -192,6 +190,11 @@ struct WaitLimits {
     /// How long to keep waiting while the cluster is silent.
     silence: Duration,
     deadline: Instant,
+}
+
+enum WaitOutcome {
+    Acquired { token: u64 },
+    Interrupted { signal: c_int },
 }
 
 /// Why the command didn't start or was cut short.
@@ -213,9 +216,8 @@ struct Holder {
     client: PipelinedClient<Locks>,
     claim: Claim,
     signals: Receiver<c_int>,
-    /// Whether the lock service has ever replied.
     has_reply: bool,
-    /// When the current silence began, if we've noticed one.
+    /// When the cluster stopped answering, or `None` if it seems healthy.
     silent_since: Option<Instant>,
     last_request_failed: bool,
 }
@@ -236,20 +238,42 @@ impl Holder {
     }
 
     /// Waits for the lock and runs the command.
-    ///
-    /// A signal during the wait yields the same exit status as if it had killed the command.
     fn run(&mut self, argv: &[OsString], limits: &WaitLimits) -> Result<ExitStatus, Abort> {
+        let token = match self.wait_for_lock(limits)? {
+            WaitOutcome::Acquired { token } => token,
+            // Exit as if the signal had killed the command.
+            WaitOutcome::Interrupted { signal } => return Ok(ExitStatus::from_raw(signal)),
+        };
+
+        let mut command = RunningCommand::start(argv, token).map_err(|error| Abort {
+            code: EXIT_NOT_STARTED,
+            failure: Failure::new(format!("cannot start {}: {error}", argv[0].display())),
+        })?;
+        ignore_sent_faults();
+        // Log on another thread, so that a blocked stderr can't delay signalling the command.
+        hovercraft_control::log_output::start();
+
+        let result = self.supervise(&mut command);
+        if result.is_err() {
+            command.kill();
+        }
+        result.map_err(Abort::from)
+    }
+
+    /// Blocks until the lock is granted or a signal arrives. Fails once one of the `limits` is
+    /// reached.
+    fn wait_for_lock(&mut self, limits: &WaitLimits) -> Result<WaitOutcome, Abort> {
         let mut reported_delay = false;
-        let token = loop {
+        loop {
             match self.claim.state() {
-                State::Held { token, .. } => break token,
+                State::Held { token, .. } => return Ok(WaitOutcome::Acquired { token }),
                 State::Busy => return Err(self.busy()),
                 State::Refused(reason) => return Err(Failure::new(reason).into()),
                 State::Waiting => {}
                 State::Lost => unreachable!("only a lock that was held can be lost"),
             }
             if let Some(signal) = self.next_signal() {
-                return Ok(ExitStatus::from_raw(signal));
+                return Ok(WaitOutcome::Interrupted { signal });
             }
 
             let now = self.client.now();
@@ -273,41 +297,27 @@ impl Holder {
             if now < deadline {
                 self.drive(deadline)?;
             } else if self.silent_since.is_some() {
-                let failure = no_reply(self.client.last_error());
+                let failure = no_reply_failure(self.client.last_error());
                 return Err(failure.means("The command was not started.").into());
             } else {
                 return Err(self.busy());
             }
-        };
-
-        let mut command = RunningCommand::start(argv, token).map_err(|error| Abort {
-            code: EXIT_NOT_STARTED,
-            failure: Failure::new(format!("cannot start {}: {error}", argv[0].display())),
-        })?;
-        ignore_sent_faults();
-        // A blocked stderr must not delay the signals.
-        hovercraft_control::log_output::start();
-
-        let result = self.supervise(&mut command);
-        if result.is_err() {
-            command.kill();
         }
-        result.map_err(Abort::from)
     }
 
     fn next_signal(&self) -> Option<c_int> {
         self.signals
             .try_iter()
-            .find(|signal| !HARMLESS.contains(signal))
+            .find(|signal| !HARMLESS_SIGNALS.contains(signal))
     }
 
     /// Whether the service has replied and the session is known to be alive.
     fn is_confirmed(&self) -> bool {
-        self.has_reply
-            && self
-                .client
-                .session_until()
-                .is_some_and(|until| self.client.now() < until)
+        if !self.has_reply {
+            return false;
+        }
+        let session_end = self.client.session_until();
+        session_end.is_some_and(|end| self.client.now() < end)
     }
 
     fn busy(&self) -> Abort {
@@ -327,11 +337,12 @@ impl Holder {
         }
     }
 
-    /// Renews the lease until the command exits. On error, the caller must kill the command.
+    /// Renews the lease and forwards signals until the command exits. If the lease is about to run
+    /// out, sends SIGTERM and later returns an error, after which the caller must kill the command.
     fn supervise(&mut self, command: &mut RunningCommand) -> Result<ExitStatus, Failure> {
         let lease = self.claim.lease();
-        let mut is_terminated = false;
-        let mut is_signalled = false;
+        let mut sent_sigterm = false;
+        let mut received_signal = false;
         let mut has_exited = false;
 
         loop {
@@ -339,7 +350,7 @@ impl Holder {
             // queued.
             let status = command.status();
             while let Some(signal) = self.next_signal() {
-                is_signalled = true;
+                received_signal = true;
                 match signal {
                     SIGHUP | SIGINT | SIGQUIT if has_exited => command.kill(),
                     // The terminal has already sent these to the command.
@@ -350,16 +361,17 @@ impl Holder {
 
             if let Some(status) = status {
                 // A script's children may survive the signal that killed it.
-                let lingers = (is_signalled || is_terminated) && command.has_processes();
-                if !lingers {
+                let must_wait_for_children =
+                    (received_signal || sent_sigterm) && command.has_processes();
+                if !must_wait_for_children {
                     // A command that handles SIGTERM may report success for unfinished work.
-                    return if is_terminated {
+                    return if sent_sigterm {
                         Err(self.lost("stopped"))
                     } else {
                         Ok(status)
                     };
                 }
-                if !has_exited && !is_terminated {
+                if !has_exited && !sent_sigterm {
                     tell(
                         "the command has exited; holding the lock until its processes exit too \
                          (Ctrl-C kills them)",
@@ -372,19 +384,19 @@ impl Holder {
                 State::Held { until, .. } => until,
                 _ => Instant::ZERO,
             };
-            let terminate_at = expiry - lease / TERMINATE_AT;
-            let kill_at = expiry - lease / KILL_AT;
+            let terminate_at = expiry - lease / SIGTERM_LEASE_DIVISOR;
+            let kill_at = expiry - lease / SIGKILL_LEASE_DIVISOR;
             let now = self.client.now();
             if now >= kill_at {
                 return Err(self.lost("killed"));
             }
-            if now >= terminate_at && !is_terminated {
+            if now >= terminate_at && !sent_sigterm {
                 tell("the lock's lease was not renewed: sending SIGTERM to the command");
                 command.signal(SIGTERM);
-                is_terminated = true;
+                sent_sigterm = true;
             }
 
-            self.drive(if is_terminated { kill_at } else { terminate_at })?;
+            self.drive(if sent_sigterm { kill_at } else { terminate_at })?;
         }
     }
 
@@ -400,18 +412,19 @@ impl Holder {
     /// Sends the claim's next request, if any, then waits until `deadline` for a reply, event or
     /// signal.
     fn drive(&mut self, deadline: Instant) -> Result<(), Failure> {
-        let failed = |error: io::Error| Failure::new(format!("the socket has failed: {error}"));
+        let socket_failure =
+            |error: io::Error| Failure::new(format!("the socket has failed: {error}"));
         if let Some(request) = self.claim.poll(self.client.now()) {
             self.client.submit(&request)?;
         }
 
         let timeout = deadline.min(self.claim.next()).since(self.client.now());
         if self.client.outstanding() == 0 {
-            let event = self.client.next_event(timeout).map_err(failed)?;
+            let event = self.client.next_event(timeout).map_err(socket_failure)?;
             let now = self.client.now();
             match event {
                 Some(Event::Message { body, .. }) => self.claim.handle_event(now, &body),
-                Some(Event::Unreadable { .. }) => return Err(other_service()),
+                Some(Event::Unreadable { .. }) => return Err(wrong_service_failure()),
                 Some(Event::ContactLost { silence }) => {
                     self.silent_since.get_or_insert(now - silence);
                 }
@@ -421,18 +434,18 @@ impl Holder {
             return Ok(());
         }
 
-        for completion in self.client.wait(timeout).map_err(failed)? {
+        for completion in self.client.wait(timeout).map_err(socket_failure)? {
             let reply = match completion.result {
                 Ok(reply) => Some(reply),
                 Err(error) if is_transient(&error) => None,
-                // Once the command is running, leave it to the lease to stop it.
+                // A running command is stopped only when its lease runs out.
                 Err(error)
                     if error.kind() == CallErrorKind::Unauthenticated
                         && self.claim.state() != State::Waiting =>
                 {
                     None
                 }
-                Err(error) => return Err(failure(error)),
+                Err(error) => return Err(explain_call_error(error)),
             };
 
             self.last_request_failed = reply.is_none();
@@ -472,22 +485,21 @@ impl Holder {
     }
 }
 
-/// The highest signal number on any supported system.
 const SIGNAL_MAX: c_int = 64;
 
 /// Signals that neither terminate this process nor need forwarding.
-const HARMLESS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWINCH];
+const HARMLESS_SIGNALS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWINCH];
 
 /// Hardware faults, which we don't catch because a handler must not return after a real one.
-const FAULTS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
+const FAULT_SIGNALS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
 
-/// Keeps `kill` from terminating this process with one of the [`FAULTS`]; on Linux, a real fault
-/// still does. Call this after starting the command, which would otherwise inherit the disposition.
+/// Ignores [`FAULT_SIGNALS`] sent with `kill`; on Linux, a real fault still terminates this
+/// process. Call this after starting the command, which would otherwise inherit the disposition.
 fn ignore_sent_faults() {
     if !cfg!(target_os = "linux") {
         return;
     }
-    for signal in FAULTS {
+    for signal in FAULT_SIGNALS {
         // SAFETY: no code runs when an ignored signal arrives.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
@@ -504,10 +516,10 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
 
     // Leave ignored signals alone, so that the command inherits them, as under `nohup`.
     let mut signals = Signals::new([SIGCHLD])?;
-    let is_caught = |signal: &c_int| {
-        !FAULTS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal)
+    let should_catch = |signal: &c_int| {
+        !FAULT_SIGNALS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal)
     };
-    for signal in (1..=SIGNAL_MAX).filter(is_caught) {
+    for signal in (1..=SIGNAL_MAX).filter(should_catch) {
         // Fails for numbers that don't exist or that libc reserves.
         _ = signals.add_signal(signal);
     }
@@ -527,14 +539,18 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
     Ok(received)
 }
 
+/// Prints a table of all held locks, which are fetched page by page.
 fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     let mut client = Client::<Locks>::connect(options)?;
     let mut table = Table::new(&["lock", "owner", "token", "waiting"]);
     let mut after = None;
 
     loop {
-        let Reply::Locks(locks) = client.call(&Request::List { after }).map_err(failure)? else {
-            return Err(other_service());
+        let Reply::Locks(locks) = client
+            .call(&Request::List { after })
+            .map_err(explain_call_error)?
+        else {
+            return Err(wrong_service_failure());
         };
         after = locks.last().map(|lock| lock.name.clone());
         if after.is_none() {
@@ -553,7 +569,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     }
 }
 
-fn no_reply(last_error: LastError) -> Failure {
+fn no_reply_failure(last_error: LastError) -> Failure {
     match last_error {
         LastError::Key(refusal) => Failure::new(refusal),
         last_error => {
@@ -576,17 +592,19 @@ fn is_transient(error: &CallError) -> bool {
     )
 }
 
-fn failure(error: CallError) -> Failure {
+fn explain_call_error(error: CallError) -> Failure {
     match error.kind() {
-        CallErrorKind::InvalidReply => other_service(),
+        CallErrorKind::InvalidReply => wrong_service_failure(),
         CallErrorKind::Refused | CallErrorKind::PermissionDenied => Failure::from(error).todo(
             "`lock` needs a key with write permission, and a cluster started with --app locks.",
         ),
-        _ => error.diagnosis().map_or_else(|| error.into(), no_reply),
+        _ => error
+            .diagnosis()
+            .map_or_else(|| error.into(), no_reply_failure),
     }
 }
 
-fn other_service() -> Failure {
+fn wrong_service_failure() -> Failure {
     Failure::new("the reply is not from a lock service")
     .means("The cluster runs a different service, or a different version of this one.")
     .todo("Check the `service` column of `hovercraft status`; start the cluster with --app locks.")

@@ -77,6 +77,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
     result
 }
 
+/// Measures every system, prints the results table and, if requested, plots the speedup.
 fn compare(args: &Args, directory: &Path) -> Result<()> {
     say(
         "| system | workload | operations/s | busiest node, µs | front end, µs | all, µs \
@@ -86,13 +87,13 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     let baseline = System::redis(0, directory)?.measure("Redis", args)?;
     System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
 
-    let line = |name: &str| Line {
+    let new_line = |name: &str| Line {
         name: name.to_owned(),
         points: vec![(1.0, 1.0)],
     };
-    let mut throughput = line("throughput, all on this machine");
-    let mut capacity = line("capacity, from the cost at the busiest node");
-    let mut paper = line("the paper: Amdahl's law, fitted to 4x at 7 nodes");
+    let mut throughput = new_line("throughput, all on this machine");
+    let mut capacity = new_line("capacity, from the cost at the busiest node");
+    let mut paper = new_line("the paper: Amdahl's law, fitted to 4x at 7 nodes");
     for nodes in [3.0, 5.0, 7.0] {
         let speedup = nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE);
         paper.points.push((nodes, speedup));
@@ -102,10 +103,9 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
         let scans = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
         throughput
             .points
-            .push((nodes.into(), scans.rate / baseline.rate));
-        capacity
-            .points
-            .push((nodes.into(), baseline.cost_us / scans.cost_us));
+            .push((nodes.into(), scans.ops_per_second / baseline.ops_per_second));
+        let speedup = baseline.busiest_node_cpu_us_per_op / scans.busiest_node_cpu_us_per_op;
+        capacity.points.push((nodes.into(), speedup));
     }
 
     if let Some(path) = &args.chart {
@@ -130,13 +130,10 @@ fn executable(kind: &str) -> String {
     }
 }
 
-/// The results of YCSB-E.
 #[derive(Default)]
-struct Scans {
-    /// Operations per second.
-    rate: f64,
-    /// CPU time per operation on the busiest node.
-    cost_us: f64,
+struct ScanResults {
+    ops_per_second: f64,
+    busiest_node_cpu_us_per_op: f64,
 }
 
 struct Child {
@@ -164,6 +161,7 @@ struct System {
 }
 
 impl System {
+    /// Starts a plain Redis server and its replicas.
     fn redis(replicas: usize, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         system.groups.push(Vec::new());
@@ -200,6 +198,7 @@ impl System {
         Ok(system)
     }
 
+    /// Starts a cluster with `hovercraft up`.
     fn cluster(nodes: u8, directory: &Path) -> Result<Self> {
         let mut system = Self::default();
         let mut up = Command::new(std::env::current_exe()?);
@@ -227,8 +226,8 @@ impl System {
         Ok(system)
     }
 
-    /// Spawns a process and returns the first line of its output that contains `ready`.
-    fn spawn(&mut self, command: &mut Command, ready: &str) -> Result<String> {
+    /// Spawns a process and returns the first line of its output that contains `ready_marker`.
+    fn spawn(&mut self, command: &mut Command, ready_marker: &str) -> Result<String> {
         let name = command.get_program().display().to_string();
         let mut process = Process::spawn(command.stdout(Stdio::piped()))
             .map_err(|error| format!("cannot start {name}: {error}"))?;
@@ -237,7 +236,7 @@ impl System {
         let lines = BufReader::new(&mut output).lines();
         let line = lines
             .map_while(std::io::Result::ok)
-            .find(|line| line.contains(ready));
+            .find(|line| line.contains(ready_marker));
         self.children.push(Child {
             process,
             _stdout: output,
@@ -245,9 +244,9 @@ impl System {
         Ok(line.ok_or(format!("{name} exited during startup"))?)
     }
 
-    /// Runs each workload and prints a table row for it.
-    fn measure(&mut self, name: &str, args: &Args) -> Result<Scans> {
-        let waits = self.children.len() > 1;
+    /// Runs each workload and prints a table row for it. Returns the results of YCSB-E.
+    fn measure(&mut self, name: &str, args: &Args) -> Result<ScanResults> {
+        let waits_for_replica = self.children.len() > 1;
         let port = self.port.to_string();
         self.spawn(
             Command::new(executable("cli")).args(["-p", &port, "function", "load", LIBRARY]),
@@ -261,7 +260,7 @@ impl System {
         )?;
 
         let address = SocketAddr::from(([127, 0, 0, 1], self.port)).into();
-        let mut scans = Scans::default();
+        let mut scans = ScanResults::default();
         for (index, &workload) in args.workloads.iter().enumerate() {
             let clients = if workload.ycsb() == Some(Ycsb::E) {
                 args.scan_clients
@@ -269,7 +268,7 @@ impl System {
                 args.clients
             };
             let duration = Duration::from_secs(args.duration);
-            let mut load = Load::new(workload, waits);
+            let mut load = Load::new(workload, waits_for_replica);
             // Replicas take up to a second to receive the records.
             let warm_up = if index == 0 {
                 Duration::from_secs(2)
@@ -299,9 +298,9 @@ impl System {
                 costs.iter().sum::<f64>()
             ));
             if workload == Workload::E {
-                scans = Scans {
-                    rate: rate as f64,
-                    cost_us: busiest,
+                scans = ScanResults {
+                    ops_per_second: rate as f64,
+                    busiest_node_cpu_us_per_op: busiest,
                 };
             }
         }

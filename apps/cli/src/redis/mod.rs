@@ -148,11 +148,12 @@ fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
 }
 
 fn parse_host(text: &str) -> Result<(String, u16), &'static str> {
-    let parsed = text
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    let (host, port) = parsed
-        .filter(|(host, _)| !host.is_empty())
-        .ok_or("expected a host and a port, such as redis-1:6379")?;
-    Ok((host.to_owned(), port))
+    const EXPECTED: &str = "expected a host and a port, such as redis-1:6379";
+
+    let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
+    let host = host.trim_matches(['[', ']']);
+    match port.parse() {
+        Ok(port) if !host.is_empty() => Ok((host.to_owned(), port)),
+        _ => Err(EXPECTED),
+    }
 }

@@ -66,7 +66,7 @@ pub(super) struct ExportArgs {
 }
 
 pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Failure> {
-    let mut importer = Importer::connect(&options(cluster)?).map_err(Failure::new)?;
+    let mut importer = Importer::connect(&client_options(cluster)?).map_err(Failure::new)?;
 
     if let Some(path) = &args.file {
         import_file(&mut importer, path)
@@ -82,7 +82,7 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
             user: args.source_user.clone(),
             password: password.map(String::into_bytes),
         };
-        follow(&mut importer, &source)
+        follow_source(&mut importer, &source)
     } else if args.finish {
         importer.finish().map_err(Failure::new)?;
         say("the import is finished: clients may write");
@@ -116,7 +116,7 @@ fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
+fn follow_source(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
     if let Err(error) = importer.follow(source, &mut Terminal::new()?) {
         let failure = Failure::new(error);
         if !importer.has_copy() {
@@ -135,6 +135,8 @@ fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Exports to a temporary file, and renames it once it's complete. An error or a stop signal
+/// removes the temporary file.
 pub(super) fn export(
     ExportArgs { file }: &ExportArgs,
     cluster: &ClusterArgs,
@@ -144,24 +146,24 @@ pub(super) fn export(
         return Err(cannot_write(io::Error::other("not a regular file")));
     }
 
-    let options = options(cluster)?;
+    let options = client_options(cluster)?;
     let signals = StopSignals::listen()?;
     let directory = Directory::temporary().map_err(Failure::new)?;
-    let part = file.with_extension(format!("{}.part", std::process::id()));
+    let partial_file = file.with_extension(format!("{}.part", std::process::id()));
     let mut output = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&part)
+        .open(&partial_file)
         .map_err(cannot_write)?;
 
     let leftover_directory = directory.path().to_owned();
-    let leftover_part = part.clone();
+    let leftover_file = partial_file.clone();
     let mut line = ProgressLine::new();
     let write = || -> Result<Export, Failure> {
         signals.forward(move || {
             _ = fs::remove_dir_all(&leftover_directory);
-            _ = fs::remove_file(&leftover_part);
+            _ = fs::remove_file(&leftover_file);
             std::process::exit(EXIT_FAILED.into());
         })?;
 
@@ -176,11 +178,11 @@ pub(super) fn export(
 
         io::copy(&mut export, &mut output).map_err(cannot_write)?;
         output.sync_all().map_err(cannot_write)?;
-        fs::rename(&part, file).map_err(cannot_write)?;
+        fs::rename(&partial_file, file).map_err(cannot_write)?;
         Ok(export)
     };
 
-    let export = write().inspect_err(|_| _ = fs::remove_file(&part))?;
+    let export = write().inspect_err(|_| _ = fs::remove_file(&partial_file))?;
     drop(line);
     say(format_args!(
         "exported the state at log entry {} to {}: {} bytes",
@@ -191,7 +193,7 @@ pub(super) fn export(
     Ok(())
 }
 
-fn options(cluster: &ClusterArgs) -> Result<ClientOptions, Failure> {
+fn client_options(cluster: &ClusterArgs) -> Result<ClientOptions, Failure> {
     let mut config = cluster.load()?;
     hovercraft_redis::configure(&mut config);
     Ok(ClientOptions {
@@ -240,6 +242,7 @@ impl ProgressLine {
         }
 
         if self.is_terminal {
+            // Overwrite the line, and erase what is left of the old text.
             tell_progress(format_args!("\r{}\x1b[K", self.text))
         } else {
             tell(&self.text)
@@ -280,27 +283,30 @@ impl Terminal {
 impl Observer for Terminal {
     fn report(&mut self, progress: Progress) {
         let activity = Some(discriminant(&progress));
-        let is_new = self.activity != activity;
+        let is_new_activity = self.activity != activity;
         self.activity = activity;
-        if is_new {
+        if is_new_activity {
             self.line.end();
         }
 
         let is_complete =
             matches!(progress, Progress::Uploading { sent, len } if len == Some(sent));
-        self.line.show(is_new || is_complete, || match progress {
-            Progress::Waiting => "waiting for the source".to_owned(),
-            Progress::Uploading { sent, len } => format!("sent {}", format_progress(sent, len)),
-            Progress::Checking => "checking the file on one node".to_owned(),
-            Progress::Loading { keys } => format!("loading {} on all nodes", counted(keys, "key")),
-            Progress::Following { bytes, delay } => {
-                format!(
-                    "following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move",
-                    delay.as_secs_f64()
-                )
-            }
-            Progress::Retrying(why) => format!("{why}; trying again"),
-        });
+        self.line
+            .show(is_new_activity || is_complete, || match progress {
+                Progress::Waiting => "waiting for the source".to_owned(),
+                Progress::Uploading { sent, len } => format!("sent {}", format_progress(sent, len)),
+                Progress::Checking => "checking the file on one node".to_owned(),
+                Progress::Loading { keys } => {
+                    format!("loading {} on all nodes", counted(keys, "key"))
+                }
+                Progress::Following { bytes, delay } => {
+                    format!(
+                        "following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move",
+                        delay.as_secs_f64()
+                    )
+                }
+                Progress::Retrying(why) => format!("{why}; trying again"),
+            });
     }
 
     fn take_interrupt(&mut self) -> bool {

@@ -11,13 +11,12 @@ use crate::limits::Slots;
 use crate::sse::event;
 use crate::sync::lock;
 
-/// How much of its recent history a session keeps so that a broken stream can resume. A successful
+/// How many bytes of sent events a session keeps, so that a broken stream can resume. A successful
 /// write doesn't prove that the caller received the event.
 const RESUME_BYTES: usize = 1 << 20;
 /// How far an open stream may lag. This is large because one retransmission can fill a gap and
 /// release every out-of-order event queued after it.
 const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
-/// Bookkeeping cost of a buffered event, in bytes.
 const MESSAGE_OVERHEAD: usize = 256;
 
 /// The event buffers of all sessions.
@@ -35,7 +34,6 @@ pub(crate) struct Backlogs {
 struct Table {
     by_key: BTreeMap<KeyFile, BTreeMap<u64, Queue>>,
     newest_id: u64,
-    /// Events dropped to stay within the budget.
     dropped: u64,
 }
 
@@ -50,8 +48,7 @@ struct Queue {
 #[derive(Debug)]
 struct Message {
     number: u64,
-    /// Encoded as a server-sent event.
-    event: Bytes,
+    encoded: Bytes,
 }
 
 /// One session's share of [`Backlogs`]. Dropping it frees the session's events.
@@ -102,15 +99,17 @@ impl Table {
             .expect("only dropping a backlog removes its queue")
     }
 
-    /// Evicts old events on behalf of `key`, sparing keys that use less memory than it does.
-    /// Returns `false` if there was nothing to evict.
+    /// Frees memory for `key` by evicting the oldest events of the heaviest user's largest queue.
+    /// Keys that use less memory than `key` are spared. Returns `false` if there was nothing to
+    /// evict.
     fn evict(&mut self, memory: &Slots, key: &KeyFile) -> bool {
-        let own = memory.used_by(key);
+        let used_by_key = memory.used_by(key);
         let heaviest = self
             .by_key
             .iter_mut()
             .map(|(key, queues)| (memory.used_by(key), queues))
-            .filter(|(used, queues)| *used >= own && queues.values().any(|queue| queue.bytes > 0))
+            .filter(|(used, _)| *used >= used_by_key)
+            .filter(|(_, queues)| queues.values().any(|queue| queue.bytes > 0))
             .max_by_key(|(used, _)| *used);
         let Some((_, queues)) = heaviest else {
             return false;
@@ -120,8 +119,8 @@ impl Table {
         };
 
         // Free an eighth at a time, so that not every small event triggers a scan of all sessions.
-        let keep = largest.bytes / 8 * 7;
-        while largest.bytes > keep {
+        let bytes_to_keep = largest.bytes / 8 * 7;
+        while largest.bytes > bytes_to_keep {
             largest.drop_oldest();
             self.dropped += 1;
         }
@@ -132,17 +131,18 @@ impl Table {
 impl Queue {
     fn drop_oldest(&mut self) {
         if let Some(oldest) = self.messages.pop_front() {
-            self.bytes -= oldest.event.len() + MESSAGE_OVERHEAD;
+            self.bytes -= oldest.encoded.len() + MESSAGE_OVERHEAD;
         }
         if self.messages.len() < self.messages.capacity() / 4 {
             self.messages.shrink_to(2 * self.messages.len());
         }
     }
 
-    /// Drops events that are no longer needed for resuming, or for a lagging stream.
-    fn trim(&mut self, delivered: Option<u64>) {
+    /// Drops the oldest events until the queue is within its limit, which is higher while an open
+    /// stream still has to deliver them.
+    fn trim(&mut self, last_delivered: Option<u64>) {
         while let Some(oldest) = self.messages.front() {
-            let is_undelivered = delivered.is_some_and(|last| last < oldest.number);
+            let is_undelivered = last_delivered.is_some_and(|last| last < oldest.number);
             let limit = if is_undelivered {
                 LAG_BYTES_MAX
             } else {
@@ -157,14 +157,14 @@ impl Queue {
 }
 
 impl Backlog {
-    /// Buffers an encoded event, or drops it if eviction can't free enough memory. `delivered` is
-    /// the id of the last event delivered by the session's stream, if one is open.
-    pub(crate) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
+    /// Buffers an encoded event, or drops it if eviction can't free enough memory. `last_delivered`
+    /// is `None` if the session has no open stream.
+    pub(crate) fn push(&self, number: u64, event: Vec<u8>, last_delivered: Option<u64>) {
         let cost = event.len() + MESSAGE_OVERHEAD;
         let mut table = lock(&self.backlogs.table);
         let queue = table.queue(self);
         queue.newest = number;
-        queue.trim(delivered);
+        queue.trim(last_delivered);
 
         let memory = &self.backlogs.memory;
         let slot = loop {
@@ -181,11 +181,10 @@ impl Backlog {
         queue.bytes += cost;
         queue.messages.push_back(Message {
             number,
-            event: slot.attach(event),
+            encoded: slot.attach(event),
         });
     }
 
-    /// Records that the next `count` events were lost.
     pub(crate) fn miss(&self, count: u64) {
         let mut table = lock(&self.backlogs.table);
         let queue = table.queue(self);
@@ -206,7 +205,7 @@ impl Backlog {
             .partition_point(|message| message.number <= last);
         let missed_until = match queue.messages.get(position) {
             Some(next) if next.number == last + 1 => {
-                return Some((next.number, next.event.clone()));
+                return Some((next.number, next.encoded.clone()));
             }
             Some(next) => next.number - 1,
             None => queue.newest,

@@ -17,7 +17,7 @@ use crate::limits::Slot;
 use crate::problem::Problem;
 use crate::state::State;
 
-/// Size limit for a request body, in bytes. It allows for JSON being larger than the wire encoding.
+/// In bytes. Generous, because JSON is larger than the wire encoding.
 const BODY_MAX: usize = 1 << 20;
 /// Bodies up to this size are exempt from the budget, so small calls and keep-alives still work
 /// when it's exhausted.
@@ -56,9 +56,10 @@ impl<'a> Budget<'a> {
         })
     }
 
+    /// Reads a request body within the size, memory and time limits.
     pub(crate) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
         match tokio::time::timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
-            Ok(Ok(whole)) => Ok(whole),
+            Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(problem)) => {
                 let discard = async { while let Some(Ok(_)) = body.frame().await {} };
                 _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
@@ -70,8 +71,8 @@ impl<'a> Budget<'a> {
         }
     }
 
-    /// Copies the body into one buffer, because each chunk would pin a whole read buffer. The
-    /// buffer only grows as data arrives, so `Content-Length` alone reserves nothing.
+    /// Copies the body into one buffer, because keeping the chunks would pin a whole read buffer
+    /// for each. Memory is reserved only as data arrives, whatever `Content-Length` claims.
     async fn collect(self, body: &mut Incoming) -> Result<Bytes, Problem> {
         let content_length = body
             .size_hint()
@@ -101,6 +102,7 @@ impl<'a> Budget<'a> {
                 let capacity = len
                     .next_power_of_two()
                     .min(content_length.unwrap_or(BODY_MAX));
+                // Release the old reservation first, so that the buffer isn't counted twice.
                 drop(slot);
                 slot = self.reserve(capacity)?;
                 buffer.reserve_exact(capacity - buffer.len());
@@ -113,7 +115,6 @@ impl<'a> Budget<'a> {
     }
 }
 
-/// An encoded request to the service.
 pub(crate) struct Call {
     codec: &'static Codec,
     request: Bytes,

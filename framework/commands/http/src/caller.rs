@@ -1,4 +1,4 @@
-//! The identity of an authenticated caller.
+//! Caller identity.
 
 use std::path::Path;
 use std::sync::Arc;

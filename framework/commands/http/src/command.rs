@@ -1,4 +1,4 @@
-//! Arguments and startup of `hovercraft http`.
+//! The `http` command.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -67,6 +67,7 @@ struct Args {
 }
 
 impl Args {
+    /// Decides who may use the server, and rejects arguments that would expose it by accident.
     fn access(&self) -> Result<Access, Failure> {
         let is_local = self.listen.ip().to_canonical().is_loopback();
         let is_shared = self.tokens.is_some() || self.insecure;
@@ -124,8 +125,8 @@ pub fn command() -> Command {
     Command::new("http", |args| run_on_new_thread(&args))
 }
 
-/// The calling thread may already be in a Tokio runtime, as under `#[tokio::main]`, where blocking
-/// on or dropping another runtime panics.
+/// Runs the server on its own thread. The caller may already be in a Tokio runtime, as under
+/// `#[tokio::main]`, where blocking on or dropping another runtime panics.
 fn run_on_new_thread(args: &Args) -> Result<ExitCode, Failure> {
     std::thread::scope(|scope| {
         std::thread::Builder::new()

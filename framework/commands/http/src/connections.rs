@@ -13,8 +13,7 @@ use crate::caller::KeyFile;
 use crate::limits::Slot;
 use crate::sync::lock;
 
-/// How long to wait before looking for an idle connection to displace again.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const DISPLACE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// All open connections, except event streams.
 #[derive(Debug)]
@@ -84,7 +83,7 @@ impl Connections {
                 self.displace_one();
             }
             let acquire = Arc::clone(&self.permits).acquire_owned();
-            if let Ok(Ok(permit)) = tokio::time::timeout(RETRY_AFTER, acquire).await {
+            if let Ok(Ok(permit)) = tokio::time::timeout(DISPLACE_RETRY_INTERVAL, acquire).await {
                 break permit;
             }
         };
@@ -109,13 +108,13 @@ impl Connections {
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
         let candidates = idle.by_owner.iter().filter_map(|(owner, connections)| {
-            let weight = match owner {
+            let eviction_priority = match owner {
                 Owner::Unauthenticated if connections.len() > self.max / 4 => usize::MAX,
                 Owner::Unauthenticated => 0,
                 Owner::Key(_) => connections.len(),
             };
             let (oldest, _) = connections.first_key_value()?;
-            Some((weight, Reverse(*oldest), owner))
+            Some((eviction_priority, Reverse(*oldest), owner))
         });
         let Some((_, Reverse(number), owner)) = candidates.max() else {
             return;
@@ -166,29 +165,31 @@ impl Connection {
         }
     }
 
-    /// Moves the connection under the stream limit for good, where it can't be displaced.
+    /// Permanently moves the connection under the stream limit, where it can't be displaced.
     pub(crate) fn become_stream(&self, slot: Arc<Slot>) {
         self.set_idle(None);
         *lock(&self.kind) = Kind::Stream { _slot: slot };
     }
 
-    /// Marks the connection as newly idle under the given owner, or as busy if `None`.
-    fn set_idle(&self, new: Option<Owner>) {
+    /// Marks the connection as newly idle under `new_owner`, or as busy if that is `None`.
+    fn set_idle(&self, new_owner: Option<Owner>) {
         let Kind::Ordinary { owner, number, .. } = &mut *lock(&self.kind) else {
             return;
         };
 
         let mut idle = lock(&self.connections.idle);
         idle.remove(owner, *number);
-        if let Some(new) = new {
-            idle.newest += 1;
-            *owner = new.clone();
-            *number = idle.newest;
-            idle.by_owner
-                .entry(new)
-                .or_default()
-                .insert(*number, Arc::clone(&self.displaced));
-        }
+        let Some(new_owner) = new_owner else {
+            return;
+        };
+
+        idle.newest += 1;
+        *owner = new_owner.clone();
+        *number = idle.newest;
+        idle.by_owner
+            .entry(new_owner)
+            .or_default()
+            .insert(*number, Arc::clone(&self.displaced));
     }
 }
 

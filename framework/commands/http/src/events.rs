@@ -77,6 +77,8 @@ impl Step {
 struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
 
 impl Source {
+    /// Waits for the next event, or yields a keep-alive comment. Ends the stream if the caller's
+    /// token has been revoked.
     async fn next(mut self) -> Step {
         let next = tokio::time::timeout(COMMENT_INTERVAL, self.reader.next())
             .await

@@ -1,9 +1,9 @@
 //! `GET /livez` and `GET /readyz`, for Kubernetes probes and load balancers.
 //!
 //! Probes are unauthenticated, so they only read the result of a background check and use none of
-//! the server's budgets. The check renews the session of the client that carries the calls. A
-//! renewal follows the write path, but works with any service, and is admitted even under overload
-//! or over quota.
+//! the server's budgets. The check renews the session that carries the calls, because a renewal
+//! exercises the write path, works with any service, and is admitted even under overload or over
+//! quota.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -25,9 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a successful check stays valid. This covers one failed check, so that an election
 /// doesn't take every server out of the load balancer.
-const READY_FOR: Duration = Duration::from_secs(5);
+const SUCCESS_VALIDITY: Duration = Duration::from_secs(5);
 /// How long a probe waits for the first success. Kubernetes probes time out after 1 s.
-const FIRST_WAIT: Duration = Duration::from_millis(500);
+const FIRST_CHECK_WAIT: Duration = Duration::from_millis(500);
 
 /// When a check last succeeded. Checks only start with the first probe, so an unprobed server adds
 /// nothing to an idle cluster's log.
@@ -68,14 +68,15 @@ impl Readiness {
     }
 
     async fn is_ready(&self, state: &Arc<State>) -> bool {
-        let mut confirmed = self
+        let mut last_success = self
             .0
             .get_or_init(|| start_checks(Arc::clone(state)))
             .clone();
-        _ = timeout(FIRST_WAIT, confirmed.wait_for(Option::is_some)).await;
-        confirmed
+        _ = timeout(FIRST_CHECK_WAIT, last_success.wait_for(Option::is_some)).await;
+
+        last_success
             .borrow()
-            .is_some_and(|at| Instant::now() < at + READY_FOR)
+            .is_some_and(|succeeded_at| Instant::now() < succeeded_at + SUCCESS_VALIDITY)
     }
 }
 
@@ -91,11 +92,11 @@ fn start_checks(state: Arc<State>) -> watch::Receiver<Option<Instant>> {
     receiver
 }
 
-async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>) {
+async fn check_forever(state: &State, last_success: &watch::Sender<Option<Instant>>) {
     let mut failures = 0;
     let mut is_failing = false;
     loop {
-        let next = Instant::now() + CHECK_INTERVAL;
+        let next_check_at = Instant::now() + CHECK_INTERVAL;
         let result = check(state, failures).await;
         match &result {
             Ok(()) if is_failing => tracing::info!("the readiness check succeeds again"),
@@ -107,14 +108,14 @@ async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>
         if is_failing {
             failures += 1;
         } else {
-            confirmed.send_replace(Some(Instant::now()));
+            last_success.send_replace(Some(Instant::now()));
         }
-        sleep_until(next).await;
+        sleep_until(next_check_at).await;
     }
 }
 
-/// Each failure rotates to the next key, so that one revoked key doesn't make the server unready
-/// for everyone else.
+/// Checks that the cluster answers. Each failure rotates to the next key, so that one revoked key
+/// doesn't make the server unready for everyone else.
 async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
     let callers = state.one_caller_per_key();
     let position = failures

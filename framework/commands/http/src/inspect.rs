@@ -15,21 +15,21 @@ use crate::problem::Problem;
 /// Rejects malformed JSON, unknown fields, and requests whose encoding is certain to exceed
 /// `request_max` bytes. Other errors are left to the decoder.
 pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Result<(), Problem> {
-    // Anything else is a scalar, which may be unquoted.
+    // Only arrays and objects need checking. A scalar may be unquoted, and so not valid JSON.
     if !matches!(text.trim_ascii_start(), [b'[' | b'{', ..]) {
         return Ok(());
     }
 
-    let values = Cell::new(0);
-    let root = Part {
+    let value_count = Cell::new(0);
+    let root = ValueChecker {
         schema,
         shape: schema.shape(Schema::ROOT),
-        values: &values,
+        value_count: &value_count,
         values_max: request_max,
     };
     root.deserialize(&mut serde_json::Deserializer::from_slice(text))
         .map_err(|error| {
-            if values.get() > request_max {
+            if value_count.get() > request_max {
                 Problem::too_long(request_max)
             } else {
                 Problem::invalid(format!("not a valid request for this service: {error}"))
@@ -39,16 +39,15 @@ pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Resul
 
 /// Checks one JSON value against the expected shape.
 #[derive(Clone, Copy)]
-struct Part<'a> {
+struct ValueChecker<'a> {
     schema: &'a Schema,
     shape: &'a Shape,
-    /// Values seen so far. Each encodes to at least one byte, so this is a lower bound on the
-    /// request's size.
-    values: &'a Cell<usize>,
+    /// Each value encodes to at least one byte, so this is a lower bound on the request's size.
+    value_count: &'a Cell<usize>,
     values_max: usize,
 }
 
-impl Part<'_> {
+impl ValueChecker<'_> {
     /// Descends into a nested value of the shape `id`, or of any shape if `None`.
     fn inner(self, id: Option<usize>) -> Self {
         Self {
@@ -58,36 +57,36 @@ impl Part<'_> {
     }
 
     fn count<E: Error>(self, values: usize) -> Result<(), E> {
-        self.values.set(self.values.get() + values);
-        if self.values.get() > self.values_max {
+        self.value_count.set(self.value_count.get() + values);
+        if self.value_count.get() > self.values_max {
             return Err(E::custom("too many values"));
         }
         Ok(())
     }
 
     /// Counts a struct's omitted fields, which will be encoded with their defaults.
-    fn count_defaults<E: Error>(self, given: usize) -> Result<(), E> {
+    fn count_defaults<E: Error>(self, fields_given: usize) -> Result<(), E> {
         let Shape::Struct(_, fields) = self.shape else {
             return Ok(());
         };
-        self.count(fields.len().saturating_sub(given))
+        self.count(fields.len().saturating_sub(fields_given))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Part<'_> {
+impl<'de> DeserializeSeed<'de> for ValueChecker<'_> {
     type Value = ();
 
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         match self.shape {
-            Shape::Newtype(_, inner) => return self.inner(Some(*inner)).deserialize(from),
+            Shape::Newtype(_, inner) => return self.inner(Some(*inner)).deserialize(deserializer),
             Shape::Option(_) => {
                 self.count(1)?;
-                return from.deserialize_option(self);
+                return deserializer.deserialize_option(self);
             }
             Shape::Struct(..) | Shape::Tuple(_) | Shape::Primitive(Primitive::Unit) => {}
             _ => self.count(1)?,
         }
-        from.deserialize_any(self)
+        deserializer.deserialize_any(self)
     }
 }
 
@@ -100,7 +99,7 @@ macro_rules! scalars {
     };
 }
 
-impl<'de> Visitor<'de> for Part<'_> {
+impl<'de> Visitor<'de> for ValueChecker<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -117,56 +116,59 @@ impl<'de> Visitor<'de> for Part<'_> {
         visit_str(&str)
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         let item = match self.shape {
             Shape::Option(item) => Some(*item),
             _ => None,
         };
-        self.inner(item).deserialize(from)
+        self.inner(item).deserialize(deserializer)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let item = |at: usize| match self.shape {
+        let shape_at = |index: usize| match self.shape {
             Shape::Seq(item) => Some(*item),
-            Shape::Tuple(items) => items.get(at).copied(),
-            Shape::Struct(_, fields) => fields.get(at).map(|field| field.shape),
+            Shape::Tuple(items) => items.get(index).copied(),
+            Shape::Struct(_, fields) => fields.get(index).map(|field| field.shape),
             _ => None,
         };
 
-        let mut given = 0;
-        while items.next_element_seed(self.inner(item(given)))?.is_some() {
-            given += 1;
+        let mut len = 0;
+        while items
+            .next_element_seed(self.inner(shape_at(len)))?
+            .is_some()
+        {
+            len += 1;
         }
-        self.count_defaults(given)
+        self.count_defaults(len)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
-        let mut given = 0;
+        let mut len = 0;
         while let Some(name) = members.next_key::<String>()? {
-            let matches = |names: &Names| names.iter().any(|known| known == name);
-            let member = match self.shape {
+            let has_name = |names: &Names| names.iter().any(|alias| alias == name);
+            let member_shape = match self.shape {
                 Shape::Map(_, value) => {
                     self.count(1)?;
                     Some(*value)
                 }
                 Shape::Enum(_, variants) => variants
                     .iter()
-                    .find(|variant| matches(&variant.names))
+                    .find(|variant| has_name(&variant.names))
                     .and_then(|variant| variant.shape),
                 Shape::Struct(_, fields) => {
                     let field = fields
                         .iter()
-                        .find(|field| matches(&field.names))
+                        .find(|field| has_name(&field.names))
                         .ok_or_else(|| unknown_field(&name, fields))?;
                     Some(field.shape)
                 }
                 _ => None,
             };
 
-            members.next_value_seed(self.inner(member))?;
-            given += 1;
+            members.next_value_seed(self.inner(member_shape))?;
+            len += 1;
         }
-        self.count_defaults(given)
+        self.count_defaults(len)
     }
 }
 

@@ -15,7 +15,7 @@
 //! | `GET /openapi.json` | Describes this API |
 //!
 //! A session is tied to the process that opened it, so that no other process uses its sequence
-//! numbers. The server is otherwise stateless: the cluster remembers idempotency keys, so a call
+//! numbers. Otherwise the server is stateless: the cluster remembers idempotency keys, so a call
 //! can be retried on any server.
 
 #![forbid(unsafe_code)]

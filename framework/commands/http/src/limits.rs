@@ -20,10 +20,10 @@ const FILES_MIN: usize = 128;
 const FILES_PER_CLIENT: usize = 6;
 /// Caps each of streams, sessions, calls and keys regardless of `ulimit -n`, to bound the memory
 /// that the byte budgets don't cover.
-const EACH_MAX: usize = 1024;
-/// Memory budget for all request and response bodies.
+const PER_RESOURCE_MAX: usize = 1024;
+/// For all request and response bodies together.
 pub(crate) const BODY_BYTES_MAX: usize = 64 << 20;
-/// Memory budget for the buffered events of all sessions.
+/// For the buffered events of all sessions together.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Limits that together keep the process within its file descriptor limit.
@@ -44,23 +44,25 @@ pub(crate) struct Limits {
 pub(crate) struct TooFewFiles(usize);
 
 impl Limits {
+    /// Divides a limit of `files` open file descriptors: a quarter for connections, up to an eighth
+    /// for the keys' clients, and the rest for streams and sessions.
     pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, TooFewFiles> {
         if files < FILES_MIN {
             return Err(TooFewFiles(files));
         }
 
         let files = files - FILES_RESERVED;
-        let connections = (files / 4).min(2 * EACH_MAX);
+        let connections = (files / 4).min(2 * PER_RESOURCE_MAX);
         let keys = if has_tokens {
-            (files / 8 / FILES_PER_CLIENT).min(EACH_MAX)
+            (files / 8 / FILES_PER_CLIENT).min(PER_RESOURCE_MAX)
         } else {
             1
         };
 
-        // Streams and sessions split the rest. Both need a client, and a stream also a connection.
+        // Both need a client, and a stream also needs a connection.
         let half = (files - connections - keys * FILES_PER_CLIENT) / 2;
-        let streams = (half / (FILES_PER_CLIENT + 1)).min(EACH_MAX);
-        let sessions = (half / FILES_PER_CLIENT).min(EACH_MAX);
+        let streams = (half / (FILES_PER_CLIENT + 1)).min(PER_RESOURCE_MAX);
+        let sessions = (half / FILES_PER_CLIENT).min(PER_RESOURCE_MAX);
 
         Ok(Self {
             connections,
@@ -96,7 +98,7 @@ pub(crate) struct Slot {
     count: usize,
 }
 
-struct Counted {
+struct ReservedBytes {
     bytes: Box<[u8]>,
     _slot: Slot,
 }
@@ -118,12 +120,13 @@ impl Slots {
     pub(crate) fn try_acquire(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let Self { name, max, .. } = &**self;
         let mut usage = lock(&self.usage);
-        let own = usage.by_key.get(key).copied().unwrap_or(0);
+        let used_by_key = usage.by_key.get(key).copied().unwrap_or(0);
         let free = max - usage.total;
-        let share = (own + free).div_ceil(2);
+        let fair_share = (used_by_key + free).div_ceil(2);
 
-        if count > free || (key.is_some() && own + count > share) {
+        if count > free || (key.is_some() && used_by_key + count > fair_share) {
             usage.refused += 1;
+            // Log less and less often, so that a flood of refusals doesn't flood the log.
             if usage.refused.is_power_of_two() {
                 tracing::warn!(max, refused = usage.refused, "reached the limit on {name}");
             }
@@ -131,7 +134,7 @@ impl Slots {
         }
 
         usage.total += count;
-        usage.by_key.insert(key.clone(), own + count);
+        usage.by_key.insert(key.clone(), used_by_key + count);
         Some(Slot {
             slots: Arc::clone(self),
             key: key.clone(),
@@ -139,17 +142,16 @@ impl Slots {
         })
     }
 
-    /// Like [`try_acquire`](Self::try_acquire), but fails with a response that explains the limit.
     pub(crate) fn acquire(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
         if let Some(slot) = self.try_acquire(key, count) {
             return Ok(slot);
         }
 
         let Self { name, max, .. } = &**self;
-        let own = self.used_by(key);
+        let used = self.used_by(key);
         let detail = match key {
-            None => format!("this server has {own} {name}, and its limit is {max}"),
-            Some(_) => format!("this client key has {own} {name}, which is its share of {max}"),
+            None => format!("this server has {used} {name}, and its limit is {max}"),
+            Some(_) => format!("this client key has {used} {name}, which is its share of {max}"),
         };
         Err(Problem::unavailable(
             "the server is full",
@@ -170,7 +172,7 @@ impl Slots {
 impl Slot {
     /// Holds this reservation until the last clone of the returned bytes is dropped.
     pub(crate) fn attach(self, bytes: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Counted {
+        Bytes::from_owner(ReservedBytes {
             bytes: bytes.into(),
             _slot: self,
         })
@@ -181,15 +183,15 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut usage = lock(&self.slots.usage);
         usage.total -= self.count;
-        if let Some(own) = usage.by_key.remove(&self.key)
-            && own > self.count
+        if let Some(used) = usage.by_key.remove(&self.key)
+            && used > self.count
         {
-            usage.by_key.insert(self.key.clone(), own - self.count);
+            usage.by_key.insert(self.key.clone(), used - self.count);
         }
     }
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -225,7 +227,7 @@ mod tests {
             assert!(
                 [calls, streams, sessions, keys]
                     .iter()
-                    .all(|max| (1..=EACH_MAX).contains(max)),
+                    .all(|max| (1..=PER_RESOURCE_MAX).contains(max)),
                 "{files}"
             );
         }

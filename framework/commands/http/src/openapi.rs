@@ -105,10 +105,12 @@ fn paths(codec: &Codec) -> Value {
     })
 }
 
+/// Describes a `POST` that calls the service. `retry_scope` is a sentence that says where the call
+/// can be retried.
 fn call_operation(codec: &Codec, id: &str, summary: &str, retry_scope: &str) -> Value {
     let mut parameters = Vec::new();
-    let supports_keys = (codec.with_key)(&[], "key").is_some();
-    if supports_keys {
+    let supports_idempotency_keys = (codec.with_key)(&[], "key").is_some();
+    if supports_idempotency_keys {
         let description = format!(
             "A write with this key is executed once. {retry_scope} The cluster remembers 65,536 \
              keys for 24 hours. Each client key has its own."
@@ -169,7 +171,7 @@ fn health_path(id: &str, summary: &str) -> Value {
     } })
 }
 
-/// Pairs an operation's successful response with the error response that all operations share.
+/// Pairs a successful response with the error response that all operations share.
 fn responses(status: &str, success: Value) -> Value {
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service executed the \
@@ -211,8 +213,8 @@ fn json_content(schema: &str) -> Value {
 
 /// Returns the server's own schemas along with the service's.
 fn schemas(app: &AnyApp) -> Map<String, Value> {
-    let text = json!({ "type": "string" });
-    let count = json!({ "type": "integer", "format": "int64" });
+    let string = json!({ "type": "string" });
+    let integer = json!({ "type": "integer", "format": "int64" });
     let expiry = json!({
         "type": "number",
         "format": "double",
@@ -221,27 +223,27 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
         "description": "In seconds; 10 by default",
     });
 
-    let end = json!({ "reason": reference("EndReason"), "detail": text });
+    let end = json!({ "reason": reference("EndReason"), "detail": string });
     let end_reasons = [
         "closed", "expired", "lost", "refused", "replaced", "stopping",
     ];
     let problem = json!({
-        "title": text,
-        "status": count,
-        "detail": text,
+        "title": string,
+        "status": integer,
+        "detail": string,
         "executed": reference("ProblemExecuted"),
     });
-    let session = json!({ "session": text, "expiry": expiry });
+    let session = json!({ "session": string, "expiry": expiry });
     let limits = json!({ "type": "object", "additionalProperties": reference("HttpLimit") });
     let limit = json!({
-        "used": count,
-        "max": count,
-        "refused": count,
-        "displaced": count,
-        "dropped": count,
+        "used": integer,
+        "max": integer,
+        "refused": integer,
+        "displaced": integer,
+        "dropped": integer,
     });
 
-    let own = [
+    let server_schemas = [
         ("End", object(&["reason", "detail"], end)),
         ("EndReason", one_of(&end_reasons)),
         (
@@ -258,7 +260,7 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
         ("HttpLimit", object(&["used", "max"], limit)),
     ];
 
-    let mut all = Map::from_iter(own.map(|(name, schema)| (name.to_owned(), schema)));
+    let mut all = Map::from_iter(server_schemas.map(|(name, schema)| (name.to_owned(), schema)));
     match &*app.codec().schemas {
         Some(schemas) => components::add(&mut all, schemas),
         None => {

@@ -123,6 +123,7 @@ impl Problem {
         }
     }
 
+    /// Converts a failed call to a response, with advice on retrying if the outcome is unknown.
     pub(crate) fn from_call(error: &CallError, class: Class) -> Self {
         use CallErrorKind as Kind;
 
@@ -207,15 +208,15 @@ impl Problem {
         let mut response = response(status, "application/problem+json", format!("{body}\n"));
 
         let headers = response.headers_mut();
-        let mut set = |name, value| {
+        let mut set_header = |name, value| {
             headers.insert(name, HeaderValue::from_static(value));
         };
         if let Some(allow) = allow {
-            set(ALLOW, allow);
+            set_header(ALLOW, allow);
         }
         match status {
-            StatusCode::SERVICE_UNAVAILABLE => set(RETRY_AFTER, "1"),
-            StatusCode::UNAUTHORIZED => set(WWW_AUTHENTICATE, "Bearer"),
+            StatusCode::SERVICE_UNAVAILABLE => set_header(RETRY_AFTER, "1"),
+            StatusCode::UNAUTHORIZED => set_header(WWW_AUTHENTICATE, "Bearer"),
             _ => {}
         }
 
@@ -224,7 +225,7 @@ impl Problem {
             status,
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE
         ) {
-            set(CONNECTION, "close");
+            set_header(CONNECTION, "close");
         }
         response
     }

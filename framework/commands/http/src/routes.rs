@@ -34,13 +34,12 @@ const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// The expiry times that a caller may choose, in seconds. Every cluster allows the maximum.
 const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=SessionTerms::EXPIRY_MAX.as_secs_f64();
 
-type Handled = Result<Response<Body>, Problem>;
+type RouteResult = Result<Response<Body>, Problem>;
 
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) connection: Connection,
-    /// The local address that accepted the connection.
-    pub(crate) local: IpAddr,
+    pub(crate) local_ip: IpAddr,
     pub(crate) tls: Option<Arc<Certified>>,
     /// Set if the server is private and the connection belongs to another user.
     pub(crate) is_other_user: bool,
@@ -61,21 +60,13 @@ impl Routes {
         }
     }
 
+    /// Handles one HTTP request, and adds the headers that every response carries.
     pub(crate) async fn answer(&self, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
+        // Health probes skip all access checks.
         let (reply, origin) = match self.readiness.answer(&self.state, &head).await {
             Some(reply) => (reply, None),
-            None => match self
-                .state
-                .sites()
-                .check(&head, peer.local, peer.tls.as_deref())
-            {
-                Ok(Some(origin)) if head.method == Method::OPTIONS => {
-                    (Ok(preflight()), Some(origin))
-                }
-                Ok(origin) => (self.admit(peer, head, body).await, origin),
-                Err(problem) => (Err(problem), None),
-            },
+            None => self.check_site_and_route(peer, head, body).await,
         };
 
         let mut response = reply.unwrap_or_else(Problem::response);
@@ -93,8 +84,24 @@ impl Routes {
         response
     }
 
+    /// Rejects requests from foreign web pages, and routes the others. Also returns the origin, if
+    /// any, that may read the response.
+    async fn check_site_and_route(
+        &self,
+        peer: &Peer,
+        head: Parts,
+        body: Incoming,
+    ) -> (RouteResult, Option<HeaderValue>) {
+        let sites = self.state.sites();
+        match sites.check(&head, peer.local_ip, peer.tls.as_deref()) {
+            Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
+            Ok(origin) => (self.admit(peer, head, body).await, origin),
+            Err(problem) => (Err(problem), None),
+        }
+    }
+
     /// Authenticates the caller, and only then reads the body and routes the request.
-    async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> Handled {
+    async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> RouteResult {
         if peer.is_other_user {
             let detail = "this server acts with its owner's key; to serve other users too, start \
                           it with --tokens or --any-user";
@@ -143,7 +150,6 @@ fn preflight() -> Response<Body> {
     response
 }
 
-/// An authenticated request, and the context needed to answer it.
 struct Exchange<'a> {
     state: &'a Arc<State>,
     sessions: &'a Sessions,
@@ -157,9 +163,9 @@ impl Exchange<'_> {
         Budget::new(self.state, self.caller.key())
     }
 
-    async fn route(&self, body: Bytes) -> Handled {
-        let session = |secret| self.sessions.find(secret, &self.caller);
-        let only = |allowed| {
+    async fn route(&self, body: Bytes) -> RouteResult {
+        let find_session = |secret| self.sessions.find(secret, &self.caller);
+        let allow_only = |allowed| {
             Err(Problem::wrong_method(
                 allowed,
                 format!("this path accepts only {allowed}"),
@@ -171,18 +177,20 @@ impl Exchange<'_> {
             (&Method::POST, ["call"]) => self.call(body, None).await,
             (&Method::POST, ["sessions"]) => self.open_session(expiry(&body)?).await,
             (&Method::POST, ["sessions", secret, "call"]) => {
-                self.call(body, Some(session(secret)?)).await
+                self.call(body, Some(find_session(secret)?)).await
             }
             // These two need no slot, so that a flood of calls can't make sessions expire.
             (&Method::POST, ["sessions", secret, "keep-alive"]) => {
-                session(secret)?.keep_alive().await?;
+                find_session(secret)?.keep_alive().await?;
                 Ok(no_content())
             }
             (&Method::DELETE, ["sessions", secret]) => {
-                session(secret)?.close().await?;
+                find_session(secret)?.close().await?;
                 Ok(no_content())
             }
-            (&Method::GET, ["sessions", secret, "events"]) => self.read_events(&*session(secret)?),
+            (&Method::GET, ["sessions", secret, "events"]) => {
+                self.read_events(&*find_session(secret)?)
+            }
             (&Method::POST, ["events"]) => self.open_stream(body).await,
             (&Method::GET, ["events"]) => {
                 let query = self.head.uri.query().unwrap_or_default();
@@ -197,10 +205,12 @@ impl Exchange<'_> {
                 "application/json",
                 self.state.description(),
             )),
-            (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => only("POST"),
-            (_, ["sessions", _]) => only("DELETE"),
-            (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => only("GET"),
-            (_, ["events"]) => only("GET, POST"),
+            (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => {
+                allow_only("POST")
+            }
+            (_, ["sessions", _]) => allow_only("DELETE"),
+            (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => allow_only("GET"),
+            (_, ["events"]) => allow_only("GET, POST"),
             _ => {
                 let detail =
                     "GET /openapi.json describes the paths, such as POST /call and POST /sessions";
@@ -209,7 +219,9 @@ impl Exchange<'_> {
         }
     }
 
-    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> Handled {
+    /// Forwards a request to the service, in `session` or else through the client that the caller's
+    /// key shares.
+    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> RouteResult {
         let mut key = idempotency_key(&self.head.headers)?;
         // A reply such as "you hold the lock" is only valid in its own session, so scope the key to
         // it.
@@ -235,15 +247,15 @@ impl Exchange<'_> {
         let reply = self
             .budget()
             .hold(reply.into())
-            .map_err(|full| full.for_reply(call.class()))?;
+            .map_err(|problem| problem.for_reply(call.class()))?;
         Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
-    async fn open_session(&self, expiry: Duration) -> Handled {
+    async fn open_session(&self, expiry: Duration) -> RouteResult {
         let quotas = self.state.quotas();
         let key = self.caller.key();
         let slot = quotas.sessions.acquire(key, 1)?;
-        let _call = quotas.calls.acquire(key, 1)?;
+        let _call_slot = quotas.calls.acquire(key, 1)?;
 
         let guard = Session::open(
             self.state,
@@ -259,10 +271,11 @@ impl Exchange<'_> {
         Ok(json_response(StatusCode::CREATED, &body))
     }
 
-    fn read_events(&self, session: &Session) -> Handled {
-        let last = self.last_event_id()?.unwrap_or(0);
+    /// Streams the events of an existing session, resuming after `Last-Event-ID`.
+    fn read_events(&self, session: &Session) -> RouteResult {
+        let last_id = self.last_event_id()?.unwrap_or(0);
         let slot = self.state.quotas().streams.acquire(self.caller.key(), 1)?;
-        let reader = session.read_after(last)?;
+        let reader = session.read_after(last_id)?;
 
         self.connection.become_stream(Arc::new(slot));
         Ok(events::stream(
@@ -276,7 +289,7 @@ impl Exchange<'_> {
 
     /// Sends the request `text` in a new session that lasts as long as this connection, and streams
     /// the session's events.
-    async fn open_stream(&self, text: Bytes) -> Handled {
+    async fn open_stream(&self, text: Bytes) -> RouteResult {
         let call = Call::parse(self.budget(), text, None)?;
         if call.class() == Class::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method(
@@ -314,7 +327,7 @@ impl Exchange<'_> {
         Ok(response)
     }
 
-    async fn call_and_stream(&self, call: &Call, slot: Arc<Slot>) -> Handled {
+    async fn call_and_stream(&self, call: &Call, slot: Arc<Slot>) -> RouteResult {
         let guard = Session::open(
             self.state,
             &self.caller,
@@ -324,17 +337,17 @@ impl Exchange<'_> {
         )
         .await?;
 
-        let first = event("reply", None, &guard.session().call(call).await?);
-        let first = self
+        let reply_event = event("reply", None, &guard.session().call(call).await?);
+        let reply_event = self
             .budget()
-            .hold(first)
-            .map_err(|full| full.for_reply(call.class()))?;
+            .hold(reply_event)
+            .map_err(|problem| problem.for_reply(call.class()))?;
 
         let reader = guard.session().read_after(0)?;
         Ok(events::stream(
             Arc::clone(self.state),
             self.caller.clone(),
-            first,
+            reply_event,
             reader,
             Some(guard),
         ))
@@ -353,7 +366,6 @@ impl Exchange<'_> {
     }
 }
 
-/// Parses the body of `POST /sessions`.
 fn expiry(body: &[u8]) -> Result<Duration, Problem> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]

@@ -31,7 +31,7 @@ use crate::sites::Sites;
 use crate::state::State;
 use crate::tokens::{TokenFileError, Tokens};
 
-/// How long a connection may take to send its next request header before it's closed.
+/// How long a connection may take to send its next request header.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits a request's header and a connection's buffers, in bytes.
 const HEADER_MAX: usize = 16 << 10;
@@ -42,12 +42,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The kernel closes a connection whose data stays unread this long, which ends the streams of
 /// stalled or vanished readers.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long shutdown waits for requests in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after `accept` fails, for example with `EMFILE`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Who may use the server, and how their connections are protected.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Access {
     /// The file that maps bearer tokens to client keys. Without it, the server uses its own key.
@@ -118,9 +116,10 @@ impl Server {
             .map_err(StartError::Tls)?;
 
         let runtime = Runtime::new().map_err(StartError::Runtime)?;
-        let _context = runtime.enter();
+        let _runtime_guard = runtime.enter();
         let state = Arc::new(State::new(app, options, access.sites, tokens, limits));
         if !state.has_tokens() {
+            // Create the only client now, so that a bad configuration fails at startup.
             state.shared_client(&Caller::default())?;
         }
 
@@ -155,12 +154,12 @@ impl Server {
         runtime.block_on(async {
             let listener = TcpListener::from_std(listener)?;
             loop {
-                let next = async {
+                let next_connection = async {
                     let stream = accept(&listener).await;
                     (stream, state.quotas().connections.admit().await)
                 };
                 let (stream, connection) = tokio::select! {
-                    accepted = next => accepted,
+                    accepted = next_connection => accepted,
                     () = stop.notified() => break,
                 };
                 let (Ok(local), Ok(remote)) = (stream.local_addr(), stream.peer_addr()) else {
@@ -169,7 +168,7 @@ impl Server {
 
                 let peer = Peer {
                     connection,
-                    local: local.ip(),
+                    local_ip: local.ip(),
                     is_other_user: is_private && !is_own_connection(local, remote),
                     tls: tls.as_mut().map(Tls::current),
                 };
@@ -182,10 +181,8 @@ impl Server {
             }
 
             drop(listener);
-            if tokio::time::timeout(STOP_TIMEOUT, state.stop())
-                .await
-                .is_err()
-            {
+            let shutdown = tokio::time::timeout(STOP_TIMEOUT, state.stop());
+            if shutdown.await.is_err() {
                 tracing::warn!(after = ?STOP_TIMEOUT, "stopped before all requests were answered");
             }
             Ok(())
@@ -209,6 +206,7 @@ async fn serve_until_displaced(
     }
 }
 
+/// Serves HTTP on one connection. On shutdown, finishes the request in flight first.
 async fn serve(
     routes: &Routes,
     peer: &Peer,
@@ -246,14 +244,15 @@ async fn serve(
     connection.await.map_err(io::Error::other)
 }
 
-/// Retries on errors, since they are either transient or specific to one connection.
+/// Accepts a connection. Errors are retried, because they're transient or specific to one
+/// connection.
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }

@@ -42,7 +42,6 @@ pub(crate) enum Lifetime {
 /// Why a session or stream ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
-    /// The caller closed the session.
     Closed,
     /// The caller sent no request in time, or disconnected.
     Silent,
@@ -57,7 +56,6 @@ pub(crate) enum End {
 }
 
 impl End {
-    /// Returns the machine-readable reason.
     fn reason(self) -> &'static str {
         match self {
             Self::Closed => "closed",
@@ -101,9 +99,9 @@ impl End {
 #[derive(Debug)]
 struct Progress {
     backlog: Backlog,
-    /// Streams opened so far. Only the latest one delivers events.
-    streams: u64,
-    /// Id of the last event that the latest stream delivered. The channel closes with the stream.
+    /// Only the latest stream delivers events.
+    streams_opened: u64,
+    /// The last event id that the latest stream delivered. The channel closes with the stream.
     delivered: Option<watch::Receiver<u64>>,
     end: Option<End>,
     /// Whether the cluster confirmed the end in time, once that's known.
@@ -129,16 +127,15 @@ pub(crate) struct Session {
 #[derive(Debug)]
 pub(crate) struct SessionGuard(Arc<Session>);
 
-/// A stream's position in its session's events.
 #[derive(Debug)]
 pub(crate) struct Reader {
     progress: watch::Receiver<Progress>,
     stream_number: u64,
-    /// Id of the last event delivered.
-    last: watch::Sender<u64>,
+    last_delivered: watch::Sender<u64>,
 }
 
 impl Session {
+    /// Opens a cluster session for `caller`, and spawns the task that buffers its events.
     pub(crate) async fn open(
         state: &State,
         caller: &Caller,
@@ -165,7 +162,7 @@ impl Session {
         let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
         let progress = Progress {
             backlog: state.quotas().backlogs.open(caller.key()),
-            streams: 0,
+            streams_opened: 0,
             delivered: None,
             end: None,
             is_end_confirmed: None,
@@ -181,8 +178,8 @@ impl Session {
             _slot: slot,
         });
 
-        // Open the session in its own task, which finishes even if the caller goes away. We can't
-        // end a session until it's open.
+        // A session can't be ended until it's open, so open it in a task that finishes even if the
+        // caller goes away.
         let stopping = state.stopping();
         let (opened_tx, opened_rx) = oneshot::channel();
         let guard = SessionGuard(Arc::clone(&session));
@@ -208,10 +205,10 @@ impl Session {
         mut stopping: watch::Receiver<bool>,
         timeout: Duration,
     ) {
-        let mut burst = 0;
+        let mut bytes_since_yield = 0;
         let end = loop {
-            if burst > BURST_BYTES {
-                burst = 0;
+            if bytes_since_yield > BURST_BYTES {
+                bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
 
@@ -219,7 +216,7 @@ impl Session {
             tokio::select! {
                 // Drain the client eagerly, because its queue isn't covered by any budget.
                 message = messages.next() => match self.handle_event(message) {
-                    Ok(len) => burst += len,
+                    Ok(len) => bytes_since_yield += len,
                     Err(end) => break end,
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
@@ -241,13 +238,15 @@ impl Session {
             _ => self.client.abandon().await,
         }
 
+        // `close` and `abandon` don't report failure, so infer it from a timeout or a rejected key.
         let is_confirmed =
             started.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
         self.progress
             .send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
-    /// Returns the number of bytes buffered, or the reason to end the session.
+    /// Handles an event from the cluster client. Returns the number of bytes buffered, or the
+    /// reason to end the session.
     fn handle_event(&self, event: Option<Event>) -> Result<usize, End> {
         let codec = *lock(&self.codec);
         match event.ok_or(End::Stopping)? {
@@ -360,17 +359,17 @@ impl Session {
         }
 
         let mut stream_number = 0;
-        let (last, delivered) = watch::channel(last);
+        let (last_delivered, delivered) = watch::channel(last);
         self.progress.send_modify(|progress| {
             progress.delivered = Some(delivered);
-            progress.streams += 1;
-            stream_number = progress.streams;
+            progress.streams_opened += 1;
+            stream_number = progress.streams_opened;
         });
 
         Ok(Reader {
             progress: self.progress.subscribe(),
             stream_number,
-            last,
+            last_delivered,
         })
     }
 
@@ -392,6 +391,7 @@ impl Session {
         end
     }
 
+    /// Waits until `get` returns a value for the session's state.
     async fn wait<T>(&self, get: fn(&Progress) -> Option<T>) -> T {
         let mut changes = self.progress.subscribe();
         let progress = changes.wait_for(|progress| get(progress).is_some()).await;
@@ -425,19 +425,20 @@ impl Reader {
             if is_closed {
                 return Err(End::Stopping);
             }
+            // If the session is gone, look for a final event once more.
             is_closed = self.progress.changed().await.is_err();
         }
     }
 
     fn try_next(&mut self) -> Result<Option<Bytes>, End> {
         let progress = self.progress.borrow_and_update();
-        if progress.streams != self.stream_number {
+        if progress.streams_opened != self.stream_number {
             return Err(End::Replaced);
         }
 
-        let last = *self.last.borrow();
-        if let Some((id, event)) = progress.backlog.after(last) {
-            self.last.send_replace(id);
+        let last_id = *self.last_delivered.borrow();
+        if let Some((id, event)) = progress.backlog.after(last_id) {
+            self.last_delivered.send_replace(id);
             return Ok(Some(event));
         }
 

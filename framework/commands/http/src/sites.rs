@@ -50,16 +50,11 @@ impl Sites {
         local: IpAddr,
         tls: Option<&Certified>,
     ) -> Result<Option<HeaderValue>, Problem> {
-        let text =
+        let lowercase =
             |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
         let authority = request.uri.authority().map(Authority::to_string);
-        let hosts: Vec<String> = request
-            .headers
-            .get_all(HOST)
-            .iter()
-            .map(text)
-            .chain(authority)
-            .collect();
+        let host_headers = request.headers.get_all(HOST).iter().map(lowercase);
+        let hosts: Vec<String> = host_headers.chain(authority).collect();
 
         // With DNS rebinding, a page's own name points at this server. The browser then lets the
         // page read our replies, and only the host name gives it away.
@@ -71,22 +66,23 @@ impl Sites {
         }
 
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let own = hosts.first().map(|host| format!("{scheme}://{host}"));
-        let mut origins = request.headers.get_all(ORIGIN).iter().map(text);
-        if let Some(origin) =
-            origins.find(|origin| !self.origins.contains(origin) && own.as_ref() != Some(origin))
-        {
+        let own_origin = hosts.first().map(|host| format!("{scheme}://{host}"));
+        let is_allowed =
+            |origin: &String| self.origins.contains(origin) || own_origin.as_ref() == Some(origin);
+        let mut origins = request.headers.get_all(ORIGIN).iter().map(lowercase);
+        if let Some(origin) = origins.find(|origin| !is_allowed(origin)) {
             let detail = format!(
                 "pages from `{origin}` may not use this server; to allow them, start it with \
-                 --allow-origin"
+                         --allow-origin"
             );
             return Err(Problem::forbidden("foreign origin", detail));
         }
 
+        // Requests for images, scripts and frames carry no `Origin`, so check where they were made.
         let origin = request.headers.get(ORIGIN).cloned();
-        // Requests for images, scripts and frames carry no `Origin`.
-        let site = request.headers.get("sec-fetch-site");
-        if origin.is_none() && site.is_some_and(|site| site != "same-origin" && site != "none") {
+        let fetch_site = request.headers.get("sec-fetch-site");
+        let is_cross_site = fetch_site.is_some_and(|site| site != "same-origin" && site != "none");
+        if origin.is_none() && is_cross_site {
             return Err(Problem::forbidden(
                 "foreign origin",
                 "pages from other sites may not embed this server",
@@ -102,9 +98,11 @@ impl Sites {
         };
 
         let address = name.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
-        // 0.0.0.0 also reaches this server, but browsers don't identify the requesting site there.
-        let is_here = address.is_some_and(|ip| ip.is_loopback() || ip == local.to_canonical());
-        is_here
+        // Don't accept 0.0.0.0: it reaches this server, but browsers don't identify the requesting
+        // site there.
+        let is_own_address =
+            address.is_some_and(|ip| ip.is_loopback() || ip == local.to_canonical());
+        is_own_address
             || name == "localhost"
             || self.hosts.contains(&name)
             || tls.is_some_and(|tls| tls.is_valid_for(&name))
@@ -118,12 +116,8 @@ fn host_name(host: &str) -> Option<String> {
     }
 
     let authority = host.parse::<Authority>().ok()?;
-    Some(
-        authority
-            .host()
-            .trim_matches(['[', ']'])
-            .to_ascii_lowercase(),
-    )
+    let name = authority.host().trim_matches(['[', ']']);
+    Some(name.to_ascii_lowercase())
 }
 
 #[cfg(test)]

@@ -38,10 +38,8 @@ pub(crate) struct State {
     options: ClientOptions,
     sites: Sites,
     tokens: Option<Mutex<Tokens>>,
-    /// Clients for calls outside sessions.
     clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     quotas: Quotas,
-    /// The cached body of `GET /openapi.json`.
     description: OnceLock<Bytes>,
     /// The shutdown signal. Every running connection and session holds a receiver.
     stopping: watch::Sender<bool>,
@@ -119,7 +117,6 @@ impl State {
         }
     }
 
-    /// Whether a previously authenticated caller's token is still valid.
     pub(crate) fn admits(&self, caller: &Caller) -> bool {
         self.tokens
             .as_ref()
@@ -159,7 +156,6 @@ impl State {
         Ok(client)
     }
 
-    /// Returns the body of `GET /limits`.
     pub(crate) fn report(&self) -> Value {
         let Quotas {
             connections,

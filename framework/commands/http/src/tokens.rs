@@ -77,18 +77,18 @@ impl Tokens {
     pub(crate) fn authenticate(&mut self, headers: &HeaderMap) -> Result<Caller, Problem> {
         let unauthorized =
             |detail| Problem::new(StatusCode::UNAUTHORIZED, "no valid token", detail);
-        let credentials = headers
+        let token = headers
             .get(AUTHORIZATION)
-            .and_then(|value| value.to_str().ok()?.split_once(' '));
-        let Some((_, token)) =
-            credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-        else {
+            .and_then(|value| value.to_str().ok()?.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+            .map(|(_, token)| token);
+        let Some(token) = token else {
             return Err(unauthorized(
                 "this server requires the header `Authorization: Bearer TOKEN`",
             ));
         };
 
-        let token = Fingerprint::of(token.trim());
+        let fingerprint = Fingerprint::of(token.trim());
         let Some(table) = self.table() else {
             return Err(Problem::unavailable(
                 "the server cannot read its tokens",
@@ -97,9 +97,9 @@ impl Tokens {
         };
 
         let key = table
-            .get(&token)
+            .get(&fingerprint)
             .ok_or_else(|| unauthorized("this server does not know the token"))?;
-        Ok(Caller::with_token(token, Arc::clone(key)))
+        Ok(Caller::with_token(fingerprint, Arc::clone(key)))
     }
 
     /// Whether `caller`'s token is still valid and still maps to the same key file.
@@ -129,6 +129,7 @@ impl Tokens {
             .collect()
     }
 
+    /// Returns the current tokens, reloading the file if it has changed.
     fn table(&mut self) -> Option<&Table> {
         if self.file.has_changed() {
             self.table = match read(self.file.path(), self.keys_max) {

@@ -1,18 +1,8 @@
 //! The `sim` command, which simulates whole clusters in virtual time. A run is determined by its
 //! seed, and checked against every invariant.
 //!
-//! | Module | Contents |
-//! |---|---|
-//! | `single` | `sim run` and `sim replay` |
-//! | `recording` | `sim replay --html` and `--pcap` |
-//! | `swarm` | `sim swarm` |
-//! | `saved` | The progress file of a long swarm |
-//! | `mutants` | `sim mutants`, with the `mutations` feature |
-//! | `guards` | `sim swarm --guards`, with the same feature |
-//! | `target` | Selecting the service to simulate |
-//! | `overrides` | Selecting a run, and overriding what its seed generates |
-//! | `shrink` | Shrinking a failed run |
-//! | `report`, `summary` | Output for a run and for a swarm |
+//! Single runs are in `single`, swarms in `swarm`, and `sim mutants`, which needs the `mutations`
+//! feature, in `mutants`.
 
 #![forbid(unsafe_code)]
 

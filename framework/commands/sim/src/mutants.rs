@@ -90,16 +90,16 @@ impl Mutants {
         Ok(ExitCode::from(if missed == 0 { 0 } else { EXIT_FAILED }))
     }
 
-    /// Searches for a failing run for each of `mutations`, and returns the results in the same
-    /// order.
+    /// Searches for a failing run for each of `mutations`, in parallel, and returns the results in
+    /// the same order.
     fn hunt_all(&self, simulation: &Simulation, mutations: &[Mutation]) -> Vec<TimedHunt> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let clock = Clock::new();
-        let next = AtomicUsize::new(0);
+        let next_index = AtomicUsize::new(0);
         let hunts = Mutex::new(Vec::new());
 
         let work = || {
-            while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)) {
+            while let Some(&mutation) = mutations.get(next_index.fetch_add(1, Ordering::Relaxed)) {
                 let timed = self.hunt(simulation, mutation, &clock);
                 let mut hunts = hunts
                     .lock()
@@ -133,16 +133,17 @@ impl Mutants {
         hunts
     }
 
+    /// Searches for a run that fails with `mutation`, until the time limit.
     fn hunt(&self, simulation: &Simulation, mutation: Mutation, clock: &Clock) -> TimedHunt {
         let limit = Duration::from_secs(self.seconds_per_mutant.into());
         let started = clock.now();
-        let first = if self.fresh {
+        let recorded_seed = if self.fresh {
             None
         } else {
             simulation.recorded_seed(mutation.name())
         };
 
-        let hunt = mutants::hunt(simulation, mutation, first, self.seed, |runs| {
+        let hunt = mutants::hunt(simulation, mutation, recorded_seed, self.seed, |runs| {
             self.progress(clock.now(), mutation, runs);
             clock.now().since(started) < limit
         });
@@ -153,7 +154,9 @@ impl Mutants {
     }
 
     fn progress(&self, now: Instant, mutation: Mutation, runs: u64) {
-        if !self.json && io::stderr().is_terminal() && runs.is_multiple_of(8) {
+        const RUNS_PER_UPDATE: u64 = 8;
+
+        if !self.json && io::stderr().is_terminal() && runs.is_multiple_of(RUNS_PER_UPDATE) {
             clear_progress();
             tell_progress(format_args!(
                 "{:.0?}: {mutation}, {} runs",

@@ -1,11 +1,10 @@
-//! Options that select a run, or override what its seed generates.
+//! Selecting a run.
 
 use hovercraft_commands::args::ModeArg;
 use hovercraft_commands::output::Failure;
 use simulator::Simulation;
 use simulator::swarm::{Case, Overrides};
 
-/// Options that select one run.
 #[derive(clap::Args, Debug)]
 pub(crate) struct CaseArgs {
     /// Seed of the run, decimal or hexadecimal (0x1f).
@@ -31,7 +30,6 @@ impl CaseArgs {
     }
 }
 
-/// Options that override what the seed generates.
 #[derive(clap::Args, Debug)]
 pub(crate) struct OverrideArgs {
     /// Use this mode in every run.
@@ -77,7 +75,6 @@ impl OverrideArgs {
     }
 }
 
-/// Parses a decimal or `0x`-prefixed hexadecimal number.
 pub(crate) fn parse_seed(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),

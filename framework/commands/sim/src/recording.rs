@@ -10,7 +10,6 @@ use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
-/// Options for recording a run.
 #[derive(clap::Args, Debug, Default)]
 pub(crate) struct RecordingArgs {
     /// Write an HTML page with a space-time diagram of the run.

@@ -15,8 +15,7 @@ const EXIT_LIVENESS: u8 = 3;
 const EXIT_PANIC: u8 = 4;
 pub(crate) const EXIT_UNDECIDED: u8 = 5;
 
-/// How many of a run's last events to print.
-const RECENT: usize = 30;
+const RECENT_EVENTS_SHOWN: usize = 30;
 
 pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
     ExitCode::from(match verdict {
@@ -46,7 +45,8 @@ fn print_events(report: &Report) {
         "last events (the run took {:.3} ms of virtual time):",
         report.time.as_secs_f64() * 1e3
     ));
-    for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
+    let first_shown = report.recent.len().saturating_sub(RECENT_EVENTS_SHOWN);
+    for line in &report.recent[first_shown..] {
         say(line);
     }
 }
@@ -75,6 +75,7 @@ fn print_result(target: Target<'_>, case: &Case, report: &Report) {
     }
 }
 
+/// Prints how the shrunk run compares with the original `case`, and how to replay it.
 pub(crate) fn print_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     let before = case.options();
     let after = shrunk.case.options();

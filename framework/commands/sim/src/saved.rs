@@ -32,34 +32,35 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    /// Loads the swarm from `path`, or starts a new one if the file doesn't exist.
+    /// Loads the swarm from `path`, which must match `seed` and `options`. If the file doesn't
+    /// exist, starts a new swarm with `seed`, or else `default_seed`.
     pub(crate) fn open(
         path: &Path,
         seed: Option<u64>,
         options: &str,
-        new_seed: u64,
+        default_seed: u64,
     ) -> Result<Self, Failure> {
         let path = path.to_owned();
         let overrides = options.to_owned();
-        let shown = path.display().to_string();
+        let display_path = path.display().to_string();
         let text = match hovercraft_config::trusted::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let new = Self {
                     path,
-                    seed: seed.unwrap_or(new_seed),
+                    seed: seed.unwrap_or(default_seed),
                     overrides,
                     ..Self::default()
                 };
                 new.save()?;
                 return Ok(new);
             }
-            Err(error) => return Err(Failure::new(format!("cannot read {shown}: {error}"))),
+            Err(error) => return Err(Failure::new(format!("cannot read {display_path}: {error}"))),
         };
 
         let malformed = |_| {
             Failure::usage(format!(
-                "{shown} is not a saved swarm; choose another file name"
+                "{display_path} is not a saved swarm; choose another file name"
             ))
         };
         let saved = Self {
@@ -69,7 +70,7 @@ impl Saved {
 
         if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
             return Err(
-                Failure::usage(format!("{shown} belongs to another swarm")).todo(format!(
+                Failure::usage(format!("{display_path} belongs to another swarm")).todo(format!(
                     "It was started with `--seed {}{}`. Use these options, or another file.",
                     saved.seed, saved.overrides
                 )),
@@ -106,8 +107,8 @@ impl Saved {
             return Ok(());
         };
         let replay = target.replay_command(case);
-        // Resuming repeats the runs that had finished after the interrupted one.
-        if self.failed.iter().any(|known| known["replay"] == replay) {
+        // A resumed swarm may repeat runs that had finished out of order.
+        if self.failed.iter().any(|entry| entry["replay"] == replay) {
             return Ok(());
         }
 
@@ -125,9 +126,9 @@ impl Saved {
     /// Replaces the file atomically.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let json = json!(self);
-        let part = self.path.with_extension("part");
-        hovercraft_config::trusted::write(&part, format!("{json:#}\n"))
-            .and_then(|()| std::fs::rename(&part, &self.path))
+        let temporary = self.path.with_extension("part");
+        hovercraft_config::trusted::write(&temporary, format!("{json:#}\n"))
+            .and_then(|()| std::fs::rename(&temporary, &self.path))
             .map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }
 }

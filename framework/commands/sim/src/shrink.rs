@@ -1,4 +1,4 @@
-//! Shrinks a failed run to a smaller one.
+//! Shrinking a failed run.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -11,10 +11,8 @@ use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
-/// How many candidate runs to try at most.
 const RUNS_MAX: u64 = 2_000;
 
-/// Options for shrinking a failed run.
 #[derive(clap::Args, Debug)]
 pub(crate) struct ShrinkArgs {
     /// Do not shrink a failed run to a smaller one with the same failure.
@@ -53,8 +51,8 @@ impl ShrinkArgs {
                     progress.tried, progress.kept
                 ));
             }
-            let spent = clock.now().since(Instant::ZERO);
-            progress.tried < RUNS_MAX && spent < Duration::from_secs(self.shrink_time)
+            let elapsed = clock.now().since(Instant::ZERO);
+            progress.tried < RUNS_MAX && elapsed < Duration::from_secs(self.shrink_time)
         });
         if show_progress {
             tell("");

@@ -1,4 +1,4 @@
-//! `sim run` and `sim replay`: a single run.
+//! `sim run` and `sim replay`.
 
 use std::process::ExitCode;
 

@@ -35,7 +35,6 @@ pub(crate) struct Summary {
     pub(crate) guards: crate::guards::GuardCounts,
 }
 
-/// How long clients went without replies after leader failures.
 pub(crate) struct Failovers {
     pub(crate) count: usize,
     pub(crate) percentiles: [(&'static str, Duration); 4],
@@ -57,7 +56,7 @@ impl Count {
         }
     }
 
-    /// Formats the count as table cells. Zero is shown as "never", so that it stands out.
+    /// Zero is shown as "never", so that it stands out.
     fn cells(self) -> [String; 2] {
         if self.sum == 0 {
             ["never".to_owned(), String::new()]
@@ -121,6 +120,7 @@ impl Summary {
         })
     }
 
+    /// Returns the coverage tables: injected faults, message fates and reached states.
     pub(crate) fn tables(&self) -> [Table; 3] {
         let mut faults = Table::new(&["injected fault", "total", "runs"]);
         for (name, count) in &self.faults {
@@ -129,15 +129,14 @@ impl Summary {
 
         let mut messages = Table::new(&[&["message"], &FATES[..], &["runs"]].concat());
         for (kind, _) in KINDS {
-            let counts = self.messages.get(kind).copied().unwrap_or_default();
-            let [delivered, runs] = counts[0].cells();
-            let others = counts[1..].iter().map(|count| count.cells()[0].clone());
-            messages.row(
-                [kind.to_owned(), delivered]
-                    .into_iter()
-                    .chain(others)
-                    .chain([runs]),
-            );
+            let [delivered, other_fates @ ..] =
+                self.messages.get(kind).copied().unwrap_or_default();
+            let [delivered, runs] = delivered.cells();
+
+            let mut row = vec![kind.to_owned(), delivered];
+            row.extend(other_fates.map(|count| count.cells()[0].clone()));
+            row.push(runs);
+            messages.row(row);
         }
 
         let mut states = Table::new(&["reached state", "total", "runs"]);

@@ -22,6 +22,8 @@ use crate::summary::Summary;
 use crate::target::{Target, TargetArgs};
 
 const UNPOISONED: &str = "no thread panics while it holds the lock";
+const RUNS_DEFAULT: u64 = 1000;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Run many simulations on all cores, until one fails.
 #[derive(clap::Args, Debug)]
@@ -84,7 +86,7 @@ impl Swarm {
         let target = self.target.target()?;
         let overrides = self.overrides.overrides(target.simulation)?;
 
-        let mut swarm_seed = self.seed.unwrap_or_else(rand_seed);
+        let mut swarm_seed = self.seed.unwrap_or_else(random_seed);
         let mut saved = None;
         if let Some(path) = &self.resume {
             let options = target.swarm_options(&overrides);
@@ -115,37 +117,50 @@ impl Swarm {
             return Ok(ExitCode::from(if failed == 0 { 0 } else { EXIT_FAILED }));
         }
 
-        let Some(report) = failed else {
-            if self.json {
-                print_json(&summary, swarm_seed, Value::Null);
-            } else {
-                print_coverage(target, &summary, &overrides);
-                print_totals(&summary);
-            }
-            if !summary.undecided.is_empty() {
-                return Ok(ExitCode::from(EXIT_UNDECIDED));
-            }
-            return Ok(ExitCode::SUCCESS);
-        };
+        if let Some(report) = failed {
+            return Ok(self.report_failure(target, swarm_seed, overrides, &summary, &report));
+        }
 
+        if self.json {
+            print_json(&summary, swarm_seed, Value::Null);
+        } else {
+            print_coverage(target, &summary, &overrides);
+            print_totals(&summary);
+        }
+        if !summary.undecided.is_empty() {
+            return Ok(ExitCode::from(EXIT_UNDECIDED));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Prints the run that stopped the swarm, shrinks it, and returns the exit code for its
+    /// verdict.
+    fn report_failure(
+        &self,
+        target: Target<'_>,
+        swarm_seed: u64,
+        overrides: Overrides,
+        summary: &Summary,
+        report: &Report,
+    ) -> ExitCode {
         let case = Case {
             seed: report.seed,
             overrides,
         };
         if !self.json {
-            print_coverage(target, &summary, &case.overrides);
+            print_coverage(target, summary, &case.overrides);
             say(target.simulation.describe(&case));
-            report::print_with_events(target, &case, &report);
+            report::print_with_events(target, &case, report);
         }
 
-        let shrunk = self.shrink.shrink(target, &case, &report, self.json);
+        let shrunk = self.shrink.shrink(target, &case, report, self.json);
         if self.json {
-            let failed = report::to_json(target, &case, &report, shrunk.as_ref());
-            print_json(&summary, swarm_seed, failed);
+            let failed = report::to_json(target, &case, report, shrunk.as_ref());
+            print_json(summary, swarm_seed, failed);
         } else if let Some(shrunk) = &shrunk {
             report::print_shrunk(target, &case, shrunk);
         }
-        Ok(report::exit_code(&report.verdict))
+        report::exit_code(&report.verdict)
     }
 
     /// Runs simulations until a limit is reached or, without a `saved` file, until one fails.
@@ -159,9 +174,9 @@ impl Swarm {
         let clock = Clock::new();
         let runs = match self.time_limit() {
             Some(_) => self.runs,
-            None => Some(self.runs.unwrap_or(1000)),
+            None => Some(self.runs.unwrap_or(RUNS_DEFAULT)),
         };
-        let first = saved.map_or(0, |saved| saved.lock().expect(UNPOISONED).next());
+        let first_run = saved.map_or(0, |saved| saved.lock().expect(UNPOISONED).next());
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
 
         if !self.json {
@@ -182,8 +197,8 @@ impl Swarm {
             overrides,
             saved,
             clock,
-            end: runs.unwrap_or(u64::MAX).saturating_add(first),
-            seeds: Seeds::new(swarm_seed, first),
+            end: runs.unwrap_or(u64::MAX).saturating_add(first_run),
+            seeds: Seeds::new(swarm_seed, first_run),
             summary: Mutex::default(),
             failed: OnceLock::new(),
             save_error: OnceLock::new(),
@@ -243,11 +258,8 @@ impl Shared<'_> {
 
     fn work(&self) {
         while self.failed.get().is_none() && self.save_error.get().is_none() {
-            if self
-                .args
-                .time_limit()
-                .is_some_and(|limit| self.elapsed() >= limit)
-            {
+            let time_limit = self.args.time_limit();
+            if time_limit.is_some_and(|limit| self.elapsed() >= limit) {
                 break;
             }
             let Some((number, seed)) = self.seeds.begin(self.end) else {
@@ -264,6 +276,8 @@ impl Shared<'_> {
         }
     }
 
+    /// Adds a finished run to the summary. A failure is saved if there is a file, and otherwise
+    /// stops the swarm.
     fn record(&self, number: u64, case: &Case, report: Report) {
         let mut summary = self.summary.lock().expect(UNPOISONED);
         summary.add(&report);
@@ -297,15 +311,14 @@ impl Shared<'_> {
 
     /// Prints progress until `running` closes. With a `saved` file, also saves it once a minute.
     fn report_progress(&self, running: &mpsc::Receiver<()>) {
-        let mut minutes = 0;
-        while running.recv_timeout(Duration::from_millis(500))
-            == Err(mpsc::RecvTimeoutError::Timeout)
-        {
+        let mut saved_at_minute = 0;
+        while running.recv_timeout(PROGRESS_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
             let elapsed = self.elapsed();
             if let Some(saved) = self.saved {
-                if elapsed.as_secs() / 60 > minutes {
-                    minutes = elapsed.as_secs() / 60;
-                    self.save_progress(saved, minutes);
+                let minute = elapsed.as_secs() / 60;
+                if minute > saved_at_minute {
+                    saved_at_minute = minute;
+                    self.save_progress(saved, minute);
                 }
             } else if !self.args.json && io::stderr().is_terminal() {
                 let summary = self.summary.lock().expect(UNPOISONED);
@@ -403,8 +416,8 @@ impl Seeds {
         }
     }
 
-    /// Returns the next run's number and seed, or `None` once `end` is reached. The caller must
-    /// [report the result](Self::end), because other threads may be blocked on it.
+    /// Returns the next run's number and seed, or `None` once `end` is reached. Blocks while the
+    /// explorer needs earlier results, so every caller must [report its result](Self::end).
     fn begin(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.next_run < end {
@@ -427,7 +440,7 @@ impl Seeds {
     }
 }
 
-fn rand_seed() -> u64 {
+fn random_seed() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     // Only 32 bits, so that the printed seed is easy to retype.
     RandomState::new().hash_one(0) >> 32

@@ -51,7 +51,6 @@ fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
         .map(|(_, simulation)| simulation)
 }
 
-/// Returns the services that have a simulation.
 fn simulated() -> impl Iterator<Item = &'static AnyApp> {
     catalog()
         .apps
@@ -59,7 +58,7 @@ fn simulated() -> impl Iterator<Item = &'static AnyApp> {
         .filter(|app| simulation_of(Some(&app.name)).is_some())
 }
 
-/// The help for `--app` is computed, because its default depends on the binary.
+/// Computes the help for `--app`, whose default depends on the binary.
 fn app_help() -> String {
     let has_own_default = SIMULATIONS
         .get()
@@ -71,7 +70,6 @@ fn app_help() -> String {
     format!("Service to simulate [default: {default}]")
 }
 
-/// Option that selects the service.
 #[derive(clap::Args, Debug)]
 pub(crate) struct TargetArgs {
     #[arg(

@@ -118,7 +118,9 @@ fn listen(
                 Err(failure) => Message::End(Err(failure)),
             };
             _ = reports_tx.send(message);
-            thread::sleep((Instant::ZERO + interval).since(clock.now()));
+
+            let elapsed = clock.now().since(Instant::ZERO);
+            thread::sleep(interval.saturating_sub(elapsed));
         }
     })?;
 
@@ -143,8 +145,8 @@ fn listen(
     Ok(())
 }
 
-/// Redraws after each message until the user quits or an error occurs. The terminal is restored on
-/// return.
+/// Redraws after each message, and restores the terminal on exit. The outer error is the
+/// terminal's, and the inner result is the command's.
 fn show(
     options: &ClientOptions,
     sender: &SyncSender<Message>,

@@ -10,7 +10,6 @@ use ratatui::termion::event::Key;
 /// How many throughput samples and events to keep; more than any terminal can show.
 const HISTORY_MAX: usize = 512;
 
-/// What a key press asks the caller to do.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Quit,
@@ -36,6 +35,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
+    /// Replaces the displayed reports with `new`, and extends the throughput and event histories.
     pub(crate) fn update(&mut self, unix_us: u64, new: Interval) {
         self.log_changes(unix_us, &new);
 
@@ -90,6 +90,7 @@ impl Model {
         self.events.truncate(HISTORY_MAX);
     }
 
+    /// Handles a key press, and returns the action, if any, that the caller must carry out.
     pub(crate) fn press(&mut self, key: Key) -> Option<Action> {
         self.notice = None;
         match (key, self.confirming.take()) {
@@ -98,6 +99,7 @@ impl Model {
                 self.notice = Some(format!("transferring leadership to n{to}"));
                 return Some(Action::Transfer(to));
             }
+            // Any other key cancels the transfer.
             (_, Some(_)) => {}
             (Key::Char('t'), _) if !self.ids.is_empty() => self.confirming = Some(self.selected),
             (Key::Char('\n') | Key::Right, _) => self.open = Some(0),
@@ -123,12 +125,17 @@ impl Model {
         })
     }
 
-    fn step(&mut self, by: isize) {
-        let moved = |at: usize, len: usize| at.saturating_add_signed(by).min(len.saturating_sub(1));
-        if let Some(scrolled) = self.open {
-            self.open = Some(moved(scrolled, self.counters().count()));
-        } else if let Ok(at) = self.ids.binary_search(&self.selected) {
-            self.selected = self.ids[moved(at, self.ids.len())];
+    /// Scrolls the node view, or moves the selection in the overview, by `delta` rows.
+    fn step(&mut self, delta: isize) {
+        let shift = |index: usize, len: usize| {
+            let last = len.saturating_sub(1);
+            index.saturating_add_signed(delta).min(last)
+        };
+
+        if let Some(offset) = self.open {
+            self.open = Some(shift(offset, self.counters().count()));
+        } else if let Ok(index) = self.ids.binary_search(&self.selected) {
+            self.selected = self.ids[shift(index, self.ids.len())];
         }
     }
 }

@@ -14,8 +14,11 @@ use ratatui::widgets::{Block, BorderType, Paragraph, RenderDirection, Row, Spark
 
 use crate::model::Model;
 
-/// How many health findings to show above the node table.
 const FINDINGS_MAX: usize = 3;
+/// The border and header around a table's rows.
+const TABLE_FRAME_HEIGHT: u16 = 3;
+const LATENCY_PANEL_HEIGHT: u16 = 9;
+const LATENCY_PANEL_WIDTH: u16 = 38;
 
 pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     if model.ids.is_empty() {
@@ -24,15 +27,15 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     }
 
     let health = health(model);
-    let [head, body, foot] =
+    let [header_area, body_area, footer_area] =
         Layout::vertical([Length(health.len() as u16), Fill(1), Length(1)]).areas(frame.area());
 
-    frame.render_widget(Paragraph::new(health), head);
+    frame.render_widget(Paragraph::new(health), header_area);
     match model.open {
-        None => draw_cluster(frame, body, model),
-        Some(scrolled) => draw_node(frame, body, model, scrolled),
+        None => draw_cluster(frame, body_area, model),
+        Some(scroll_offset) => draw_node(frame, body_area, model, scroll_offset),
     }
-    frame.render_widget(keys(model), foot);
+    frame.render_widget(keys(model), footer_area);
 
     if !has_colours {
         for cell in &mut frame.buffer_mut().content {
@@ -42,24 +45,23 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
 }
 
 fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
-    let [upper, middle, lower] =
-        Layout::vertical([Length(model.ids.len() as u16 + 3), Length(9), Fill(1)]).areas(area);
+    let [upper, middle, lower] = Layout::vertical([
+        Length(model.ids.len() as u16 + TABLE_FRAME_HEIGHT),
+        Length(LATENCY_PANEL_HEIGHT),
+        Fill(1),
+    ])
+    .areas(area);
     frame.render_widget(nodes(model, &model.ids), upper);
 
-    let columns = Layout::horizontal([Fill(1), Length(38)]);
+    let columns = Layout::horizontal([Fill(1), Length(LATENCY_PANEL_WIDTH)]);
     let [left, right] = columns.areas(middle);
-    let shown = || {
-        model
-            .throughputs
-            .iter()
-            .copied()
-            .take(left.width.saturating_sub(2).into())
-    };
-    let now = grouped(shown().next().unwrap_or(0));
-    let peak = grouped(shown().max().unwrap_or(0));
+    let chart_width = usize::from(left.width.saturating_sub(2));
+    let samples = || model.throughputs.iter().copied().take(chart_width);
+    let now = grouped(samples().next().unwrap_or(0));
+    let peak = grouped(samples().max().unwrap_or(0));
     let block = panel(&format!("{now} replies/s, peak {peak}"));
     let chart = Sparkline::default()
-        .data(shown())
+        .data(samples())
         .direction(RenderDirection::RightToLeft);
     frame.render_widget(chart.fg(Color::Cyan), block.inner(left));
     frame.render_widget(block, left);
@@ -78,9 +80,14 @@ fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
     );
 }
 
-fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) {
-    let [upper, waiting, middle, lower] =
-        Layout::vertical([Length(4), Length(1), Length(9), Fill(1)]).areas(area);
+fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scroll_offset: usize) {
+    let [upper, waiting, middle, lower] = Layout::vertical([
+        Length(1 + TABLE_FRAME_HEIGHT),
+        Length(1),
+        Length(LATENCY_PANEL_HEIGHT),
+        Fill(1),
+    ])
+    .areas(area);
     frame.render_widget(nodes(model, &[model.selected]), upper);
 
     let Some(node) = model.interval.node(model.selected) else {
@@ -88,7 +95,7 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
     };
     frame.render_widget(format!(" waits: {}", waits(&node.now)), waiting);
 
-    let [left, right] = Layout::horizontal([Fill(1), Length(38)]).areas(middle);
+    let [left, right] = Layout::horizontal([Fill(1), Length(LATENCY_PANEL_WIDTH)]).areas(middle);
     let queues = [
         ("requests without an entry", node.now.unordered),
         ("requests to order, as leader", node.now.pending),
@@ -114,7 +121,10 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
     );
     frame.render_widget(latencies(|name| node.histogram(name)), right);
 
-    let counters = model.counters().skip(scrolled).take(lower.height.into());
+    let counters = model
+        .counters()
+        .skip(scroll_offset)
+        .take(lower.height.into());
     let counters = counters.map(|(node, counter)| {
         row([
             counter.name.clone(),
@@ -148,26 +158,26 @@ fn health(model: &Model) -> Vec<Line<'static>> {
         _ => worst.name(),
     };
     let verdict = format!(" {verdict} ");
-    let mut first = Line::from(verdict.fg(colour(worst)).reversed().bold());
+    let mut headline = Line::from(verdict.fg(colour(worst)).reversed().bold());
 
-    let newest = model
+    let most_upgraded = model
         .interval
         .nodes
         .iter()
         .max_by_key(|node| node.now.active_version);
-    if let Some(Activity { now, .. }) = newest {
+    if let Some(Activity { now, .. }) = most_upgraded {
         let service = &now.service;
         let version = now.active_version;
-        first.push_span(format!(
+        headline.push_span(format!(
             " {service} v{version}, mode {}, durability {}",
             now.mode, now.durability
         ));
     }
     if let Some(leader) = model.interval.leader() {
-        first.push_span(format!(", n{} leads term {}", leader.node, leader.term));
+        headline.push_span(format!(", n{} leads term {}", leader.node, leader.term));
     }
 
-    let mut lines = vec![first];
+    let mut lines = vec![headline];
     for finding in model.findings.iter().take(FINDINGS_MAX) {
         let text = format!("{}: {}", finding.check, finding.what);
         // Indented lines are details, which would crowd out the tables.
@@ -258,16 +268,18 @@ fn node_row(model: &Model, id: u32, total_rate: f64) -> Row<'static> {
 }
 
 fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
-    let line = |label: &str, name: &str| {
+    let latency_row = |label: &str, name: &str| {
         let histogram = histogram(name);
-        row([label.to_owned()]
-            .into_iter()
-            .chain([0.5, 0.99, 0.999].map(|at| quantile(&histogram, at))))
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|fraction| quantile(&histogram, fraction));
+        row([label.to_owned(), p50, p99, p999])
     };
-    let stages = STAGES.iter().map(|stage| line(stage, &stage_name(stage)));
+
+    let stages = STAGES
+        .iter()
+        .map(|stage| latency_row(stage, &stage_name(stage)));
     let rows = stages.chain([
-        line("total", TOTAL).bold(),
-        line("disk sync", "disk.sync_duration"),
+        latency_row("total", TOTAL).bold(),
+        latency_row("disk sync", "disk.sync_duration"),
     ]);
     table(
         "latency by stage",
@@ -278,12 +290,12 @@ fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
 
 /// Lists the drop counters, fastest-growing first.
 fn drops(model: &Model) -> Table<'static> {
-    let all = model
+    let counters = model
         .interval
         .nodes
         .iter()
         .flat_map(|node| node.now.counters.iter().map(move |counter| (node, counter)));
-    let mut drops: Vec<_> = all
+    let mut drops: Vec<_> = counters
         .filter(|(_, counter)| counter.value > 0 && counts_drops(&counter.name))
         .collect();
     drops.sort_by_key(|(node, counter)| {
@@ -311,6 +323,7 @@ fn drops(model: &Model) -> Table<'static> {
     table("dropped", &[("", 0), ("per s", 7), ("total", 9)], rows)
 }
 
+/// Turns a counter name such as `GROUP.THINGS_dropped_WHY` into the label `WHY (THINGS)`.
 fn drop_reason(counter: &str) -> String {
     let mut reason = counter
         .split_once('.')
@@ -333,7 +346,7 @@ fn keys(model: &Model) -> Line<'static> {
         .reversed();
     }
 
-    let moves = if model.open.is_some() {
+    let navigation = if model.open.is_some() {
         "↑↓ scroll   Esc back"
     } else {
         "↑↓ select   Enter open"
@@ -343,7 +356,7 @@ fn keys(model: &Model) -> Line<'static> {
         .iter()
         .map(|notice| format!(" {notice}  ").bold());
     notice
-        .chain([format!(" {moves}   t make leader   q quit").dim()])
+        .chain([format!(" {navigation}   t make leader   q quit").dim()])
         .collect()
 }
 
@@ -385,9 +398,9 @@ fn rate(node: &Activity, name: &str) -> String {
     grouped(node.rate(name).round() as u64)
 }
 
-fn quantile(histogram: &Histogram, at: f64) -> String {
+fn quantile(histogram: &Histogram, fraction: f64) -> String {
     histogram
-        .quantile(at)
+        .quantile(fraction)
         .map_or_else(|| "-".to_owned(), short_time)
 }
 

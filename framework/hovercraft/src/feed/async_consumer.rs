@@ -13,7 +13,7 @@ use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
-/// A delay followed by a call.
+/// A delay, followed by the call that reads a page.
 type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
 
 /// An async stream of the events in a feed of the service `S`.

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The most that JavaScript can read from JSON without rounding.
+/// Numbers of up to 53 bits survive being parsed from JSON by JavaScript.
 const HASH_BITS: u32 = 53;
 
 /// A position in a [`Feed`](super::Feed), just after an event. The default precedes all events.
@@ -31,7 +31,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// A 64-bit and a 53-bit varint. Only holds for cursors that a feed created.
+    /// The size of a 64-bit and a 53-bit varint. Only holds for cursors that a feed created.
     pub(super) const ENCODED_BYTES_MAX: usize = 10 + 8;
 
     /// Returns the event's number. Events are numbered consecutively from 1.

@@ -126,7 +126,7 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     ) -> Self {
         let cursor = match start {
             Start::After(cursor) => cursor,
-            // If this has been trimmed, the first reply tells us the oldest cursor.
+            // If that position has been trimmed, the first reply tells us the oldest cursor.
             Start::Outbox => Cursor::default(),
         };
         Self {
@@ -173,7 +173,8 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
         }
     }
 
-    /// Returns the item to yield, if any.
+    /// Handles the result of a read, and returns the item to yield, if any. An error doubles the
+    /// backoff.
     pub(super) fn handle_reply(
         &mut self,
         reply: Result<S::Reply, CallError>,
@@ -196,7 +197,8 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     fn handle_page(&mut self, page: Page<T>) -> Result<Option<Batch<T>>, FeedError> {
         match page {
             Page::Events { entries, head } => Ok(self.handle_events(entries, head)),
-            // Without the cursor check, a reply that rejects its own `oldest` would make us spin.
+            // An outbox resumes at the oldest event, unless that cursor was just rejected, which
+            // would loop.
             Page::Trimmed { oldest } | Page::Diverged { oldest }
                 if self.start == Start::Outbox && oldest != self.cursor =>
             {
@@ -209,16 +211,17 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     }
 
     fn handle_events(&mut self, entries: Vec<Entry<T>>, head: Cursor) -> Option<Batch<T>> {
-        self.state = if self.stops_at_head {
+        let last_cursor = entries.last().map(|entry| entry.cursor);
+        let is_at_head = last_cursor.is_none_or(|cursor| cursor == head);
+        self.state = if !is_at_head {
+            State::Behind
+        } else if self.stops_at_head {
             State::Ending
         } else {
             State::AtHead
         };
 
-        self.cursor = entries.last()?.cursor;
-        if self.cursor != head {
-            self.state = State::Behind;
-        }
+        self.cursor = last_cursor?;
 
         Some(Batch {
             entries,

@@ -1,7 +1,7 @@
 //! The untyped core of the harness, which stands in for the leader and the clients.
 //!
-//! It only writes log entries and reads packets, so everything that a service can observe comes
-//! from the real [`Applier`].
+//! It only writes log entries and reads packets, so everything that a service observes comes from
+//! the real [`Applier`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,10 +27,10 @@ use super::caller::Caller;
 const NODE: NodeId = NodeId(1);
 
 /// 2030-01-01T00:00:00Z.
-const START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
+const WALL_CLOCK_START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
 
-/// Spacing of the synthetic timeline dates. Tokens start at their timeline's date in microseconds,
-/// so we can't use the test's wall clock, which may stop or go back.
+/// Timelines get synthetic dates this far apart. Tokens count up from their timeline's date in
+/// microseconds, and the test's wall clock won't do because it may stop or go back.
 const TIMELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Limits a chain of timers that each set an overdue timer. Each step takes a nanosecond, so an
@@ -76,12 +76,10 @@ struct Received {
     body: Bytes,
 }
 
-/// A single-node cluster and its clients' inboxes.
 pub(super) struct Replica {
     new_service: Box<dyn Fn() -> Box<dyn Machine>>,
     applier: Applier,
-    /// Timelines started so far.
-    timelines: u32,
+    timelines_started: u32,
     /// The wall clock at log time 0.
     clock_zero: UnixTime,
     /// Deadline of a timer that was already due when the last entry set it. The applier defers it
@@ -108,12 +106,12 @@ impl Replica {
         let mut replica = Self {
             new_service,
             applier: new_applier(service),
-            timelines: 0,
-            clock_zero: START,
+            timelines_started: 0,
+            clock_zero: WALL_CLOCK_START,
             overdue: None,
             inboxes: BTreeMap::new(),
         };
-        replica.start_timeline(settings, START);
+        replica.start_timeline(settings, WALL_CLOCK_START);
         replica
     }
 
@@ -176,14 +174,12 @@ impl Replica {
             end: Some(reason),
             ..keep_alive(session.id, session.caller.request_head().key)
         };
-        let body = TickEntry {
-            updates: vec![update],
-            ..TickEntry::default()
-        }
-        .emit();
+        let body = encode_update(update);
         self.append(Entry::tick(NODE, body.len(), self.now()), body);
     }
 
+    /// Executes a request after the checks that a client and a leader would make, and returns the
+    /// reply's body.
     pub(super) fn call(&mut self, session: Session, body: Bytes) -> Result<Bytes, CallError> {
         let limit = self.applier.settings().request_max;
         if body.len() > limit {
@@ -229,21 +225,7 @@ impl Replica {
         let reply = self
             .append(entry, body)
             .expect("the applier answers each new request of an open session");
-
-        let error = match reply.header.extensions.status {
-            None => return Ok(reply.body),
-            Some(ReplyStatus::Refused) => {
-                CallError::of_refusal(String::from_utf8_lossy(&reply.body).into_owned())
-            }
-            Some(ReplyStatus::ServiceError) => CallError::of_failure(&reply.body),
-            Some(status) => {
-                unreachable!("a new request of an open session cannot end with {status:?}")
-            }
-        };
-        if error.kind() == CallErrorKind::QueryPanicked {
-            resume_unwind(Box::new(error.reason().to_owned()));
-        }
-        Err(error)
+        reply.into_result()
     }
 
     pub(super) fn take_events(&mut self, session: Session) -> Vec<Option<Bytes>> {
@@ -252,6 +234,7 @@ impl Replica {
             .unwrap_or_default()
     }
 
+    /// Advances log time, with one tick entry at each timer's deadline.
     pub(super) fn advance(&mut self, duration: Duration) {
         let end = self.now() + duration;
         assert!(
@@ -280,13 +263,13 @@ impl Replica {
 
     pub(super) fn set_wall_clock(&mut self, time: UnixTime) {
         // A tick entry encodes the wall clock at log time 0 as a positive 63-bit number.
-        let zero = time.as_nanos().saturating_sub(self.next_time().as_nanos());
+        let clock_zero_nanos = time.as_nanos().saturating_sub(self.next_time().as_nanos());
         assert!(
-            (1..1 << 63).contains(&zero),
+            (1..1 << 63).contains(&clock_zero_nanos),
             "cannot set the wall clock to {time}: the test would have started outside of the \
              years 1970 to 2262"
         );
-        self.clock_zero = UnixTime::from_nanos(zero);
+        self.clock_zero = UnixTime::from_nanos(clock_zero_nanos);
 
         let body = TickEntry {
             clock: Some(self.clock_zero),
@@ -345,11 +328,11 @@ impl Replica {
         }
     }
 
-    /// Appends the first entries of a new cluster.
+    /// Appends the first entries of a new cluster: its settings and its wall clock.
     fn start_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
-        let date = START + TIMELINE_INTERVAL * self.timelines;
-        self.timelines += 1;
-        settings.cluster = ClusterId::from_origin(1).complete_with(self.timelines.into());
+        let date = WALL_CLOCK_START + TIMELINE_INTERVAL * self.timelines_started;
+        self.timelines_started += 1;
+        settings.cluster = ClusterId::from_origin(1).complete_with(self.timelines_started.into());
         settings.timeline = settings.timeline.next(self.next_index(), self.now(), date);
 
         self.append_settings(&settings);
@@ -376,16 +359,22 @@ impl Replica {
             .partition(|packet| packet.header.kind == MessageType::Event);
         self.deliver(events);
 
-        let soonest = time + Duration::from_nanos(1);
-        let is_overdue = self.next_timer() == Some(soonest) && timer_before != Some(soonest);
-        self.overdue = if is_overdue { Some(soonest) } else { None };
+        // The applier defers a timer that is already due by one nanosecond.
+        let deferred_to = time + Duration::from_nanos(1);
+        let set_overdue_timer =
+            self.next_timer() == Some(deferred_to) && timer_before != Some(deferred_to);
+        self.overdue = if set_overdue_timer {
+            Some(deferred_to)
+        } else {
+            None
+        };
         replies.pop()
     }
 
     /// Puts events in their inboxes, and acknowledges them as a client would.
     fn deliver(&mut self, events: Vec<Received>) {
         let cluster = self.cluster();
-        let mut newest = BTreeMap::new();
+        let mut last_seq_by_client = BTreeMap::new();
         for Received { header, body } in events {
             let session = header
                 .extensions
@@ -400,10 +389,10 @@ impl Replica {
                 .entry((cluster, client))
                 .or_default()
                 .push(event);
-            newest.insert(client, session.seq);
+            last_seq_by_client.insert(client, session.seq);
         }
 
-        for (client, acknowledged) in newest {
+        for (client, acknowledged) in last_seq_by_client {
             let Some((_, key)) = self.applier.sessions().owner(client.0) else {
                 continue;
             };
@@ -411,11 +400,7 @@ impl Replica {
                 acknowledged,
                 ..keep_alive(client, key)
             };
-            let body = TickEntry {
-                updates: vec![update],
-                ..TickEntry::default()
-            }
-            .emit();
+            let body = encode_update(update);
             self.execute(Entry::tick(NODE, body.len(), self.now()), body);
         }
 
@@ -426,7 +411,8 @@ impl Replica {
         );
     }
 
-    /// Applies the next entry, and returns the packets sent to clients.
+    /// Applies the next entry, and returns the packets sent to clients. Panics if the service does,
+    /// or if it breaks a rule that the audit checks.
     fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
         let index = self.next_index();
         let committed = Committed {
@@ -471,7 +457,6 @@ impl Replica {
         self.applier.applied() + 1
     }
 
-    /// The earliest allowed timestamp for the next entry.
     fn next_time(&self) -> Instant {
         self.overdue.unwrap_or(self.now())
     }
@@ -495,6 +480,23 @@ impl Received {
             header,
         }
     }
+    /// Converts a reply to the result that a client would see. Resumes a panic in `query`.
+    fn into_result(self) -> Result<Bytes, CallError> {
+        let error = match self.header.extensions.status {
+            None => return Ok(self.body),
+            Some(ReplyStatus::Refused) => {
+                CallError::of_refusal(String::from_utf8_lossy(&self.body).into_owned())
+            }
+            Some(ReplyStatus::ServiceError) => CallError::of_failure(&self.body),
+            Some(status) => {
+                unreachable!("a new request of an open session cannot end with {status:?}")
+            }
+        };
+        if error.kind() == CallErrorKind::QueryPanicked {
+            resume_unwind(Box::new(error.reason().to_owned()));
+        }
+        Err(error)
+    }
 }
 
 fn new_applier(service: Box<dyn Machine>) -> Applier {
@@ -504,6 +506,15 @@ fn new_applier(service: Box<dyn Machine>) -> Applier {
         ..ApplierConfig::new(NODE)
     };
     Applier::new(service, config)
+}
+
+/// Returns the body of a tick entry that carries only `update`.
+fn encode_update(update: SessionUpdate) -> Bytes {
+    let tick = TickEntry {
+        updates: vec![update],
+        ..TickEntry::default()
+    };
+    tick.emit()
 }
 
 fn keep_alive(client: ClientId, key: u32) -> SessionUpdate {

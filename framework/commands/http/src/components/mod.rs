@@ -28,7 +28,6 @@ impl<'a> Type<'a> {
         self.schema.shape(self.id)
     }
 
-    /// Returns another type from the same schema.
     fn with_id(self, id: ShapeId) -> Self {
         Self { id, ..self }
     }
@@ -41,17 +40,17 @@ struct NamedType<'a> {
 
 /// Adds the request, reply and event types to `components`.
 pub(crate) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
-    let taken = components
+    let taken_names = components
         .keys()
         .map(String::as_str)
         .chain(ROOTS)
         .chain(RESERVED_NAMES.split(' '))
-        .map(folded)
+        .map(normalize_name)
         .collect();
     let mut writer = Writer {
         components,
-        taken,
-        named: Vec::new(),
+        taken_names,
+        named_types: Vec::new(),
         is_request: false,
     };
 
@@ -72,31 +71,31 @@ pub(crate) fn reference(name: &str) -> Value {
 
 struct Writer<'a> {
     components: &'a mut Map<String, Value>,
-    /// Component names in use, [`folded`].
-    taken: BTreeSet<String>,
-    named: Vec<NamedType<'a>>,
+    /// Normalized with [`normalize_name`].
+    taken_names: BTreeSet<String>,
+    named_types: Vec<NamedType<'a>>,
     is_request: bool,
 }
 
 impl<'a> Writer<'a> {
     /// Returns the JSON schema of a nested type, or a reference to its component.
     ///
-    /// Anonymous types are named after `place`. `enclosing` lists the types up to the nearest
-    /// component, to detect recursion.
-    fn nested(&mut self, ty: Type<'a>, place: &str, enclosing: &[ShapeId]) -> Value {
+    /// An anonymous type is named after `context_name`. `enclosing` lists the types up to the
+    /// nearest component, to detect recursion.
+    fn nested(&mut self, ty: Type<'a>, context_name: &str, enclosing: &[ShapeId]) -> Value {
         let name = match ty.shape() {
-            Shape::Struct(name, _) if name.contains("::") => &format!("{place}Fields"),
+            Shape::Struct(name, _) if name.contains("::") => &format!("{context_name}Fields"),
             Shape::Struct(name, _) | Shape::Enum(name, _) => name,
-            Shape::Map(..) => &format!("{place}Map"),
+            Shape::Map(..) => &format!("{context_name}Map"),
             // Generators can't handle a list that contains itself with no object in between.
             _ if enclosing.contains(&ty.id) => return json!({}),
-            _ => return self.describe(ty, place, &[enclosing, &[ty.id]].concat()),
+            _ => return self.describe(ty, context_name, &[enclosing, &[ty.id]].concat()),
         };
 
         let existing = self
-            .named
+            .named_types
             .iter()
-            .find(|named| is_same(named.ty, ty, &mut BTreeSet::new()));
+            .find(|named| is_same_type(named.ty, ty, &mut BTreeSet::new()));
         if let Some(existing) = existing {
             return reference(&existing.name);
         }
@@ -107,7 +106,7 @@ impl<'a> Writer<'a> {
     }
 
     fn define(&mut self, ty: Type<'a>, name: &str) {
-        self.named.push(NamedType {
+        self.named_types.push(NamedType {
             ty,
             name: name.to_owned(),
         });
@@ -115,6 +114,8 @@ impl<'a> Writer<'a> {
         self.components.insert(name.to_owned(), described);
     }
 
+    /// Returns the inline JSON schema of `ty`, and defines components for the types that it
+    /// contains.
     fn describe(&mut self, ty: Type<'a>, name: &str, enclosing: &[ShapeId]) -> Value {
         let mut nested = |id: &ShapeId| self.nested(ty.with_id(*id), name, enclosing);
         match ty.shape() {
@@ -170,28 +171,30 @@ impl<'a> Writer<'a> {
         object
     }
 
+    /// Describes an enum: as a string enum if it has only unit variants, and otherwise as a choice
+    /// between one component per variant.
     fn variants(&mut self, parent: Type<'a>, variants: &[Variant], name: &str) -> Value {
-        let all: Vec<_> = variants
+        let alternatives: Vec<_> = variants
             .iter()
             .flat_map(|variant| variant.names.iter().map(|tag| (tag, variant.shape)))
             .collect();
-        if all.is_empty() {
+        if alternatives.is_empty() {
             return json!({ "not": {} });
         }
 
         // Generators uppercase the members of a string enum, so `Get` and `get` would collide.
-        let units: BTreeSet<_> = all
+        let distinct_unit_tags: BTreeSet<_> = alternatives
             .iter()
             .filter(|(_, shape)| shape.is_none())
-            .map(|(tag, _)| folded(tag))
+            .map(|(tag, _)| normalize_name(tag))
             .collect();
-        if units.len() == all.len() {
-            let tags: Vec<_> = all.iter().map(|(tag, _)| tag).collect();
+        if distinct_unit_tags.len() == alternatives.len() {
+            let tags: Vec<_> = alternatives.iter().map(|(tag, _)| tag).collect();
             return json!({ "type": "string", "enum": tags });
         }
 
-        let mut references = Vec::with_capacity(all.len());
-        for (tag, shape) in all {
+        let mut references = Vec::with_capacity(alternatives.len());
+        for (tag, shape) in alternatives {
             let name = self.unique_name(&format!("{name}_{tag}"));
             let described = match shape {
                 None => json!({ "type": "string", "enum": [tag] }),
@@ -223,7 +226,7 @@ impl<'a> Writer<'a> {
 
         let mut name = base.clone();
         let mut suffix = 1;
-        while !self.taken.insert(folded(&name)) {
+        while !self.taken_names.insert(normalize_name(&name)) {
             suffix += 1;
             name = format!("{base}{suffix}");
         }
@@ -232,7 +235,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Strips case and punctuation, which code generators don't preserve.
-fn folded(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.chars()
         .filter(char::is_ascii_alphanumeric)
         .map(|letter| letter.to_ascii_lowercase())
@@ -241,7 +244,11 @@ fn folded(name: &str) -> String {
 
 /// Compares two types by name and structure. Pairs in `assumed` count as equal, so that the
 /// comparison of recursive types terminates.
-fn is_same(left: Type<'_>, right: Type<'_>, assumed: &mut BTreeSet<(ShapeId, ShapeId)>) -> bool {
+fn is_same_type(
+    left: Type<'_>,
+    right: Type<'_>,
+    assumed: &mut BTreeSet<(ShapeId, ShapeId)>,
+) -> bool {
     if !assumed.insert((left.id, right.id)) {
         return true;
     }
@@ -255,7 +262,7 @@ fn is_same(left: Type<'_>, right: Type<'_>, assumed: &mut BTreeSet<(ShapeId, Sha
     }
 
     let mut children = left_children.into_iter().zip(right_children);
-    children.all(|(a, b)| is_same(left.with_id(a), right.with_id(b), assumed))
+    children.all(|(a, b)| is_same_type(left.with_id(a), right.with_id(b), assumed))
 }
 
 /// Takes the ids out of `shape`, so that what remains is comparable across schemas.

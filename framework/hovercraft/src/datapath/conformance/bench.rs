@@ -14,7 +14,6 @@ use super::host::Host;
 
 pub(super) const FIRST: SocketId = SocketId(0);
 
-/// The fixture for one check.
 pub(super) struct Bench {
     here: Host,
     /// `None` if the receivers are on the same host as the senders.
@@ -33,12 +32,14 @@ impl Bench {
         }
     }
 
-    /// Runs a check, and returns its panic message if it fails. A hung thread is leaked.
+    /// Runs a check on its own thread, and returns its panic message if it fails. A hung thread is
+    /// leaked.
     pub(super) fn run(self, name: &str, check: fn(&Self)) -> Result<(), String> {
         let limit = 3 * self.timeout;
-        let (running, ended) = mpsc::channel::<()>();
+        // Nothing is sent. The channel closes when the check returns or panics.
+        let (running_tx, running_rx) = mpsc::channel::<()>();
         let work = move || {
-            let _running = running;
+            let _running_tx = running_tx;
             check(&self);
         };
         let thread = std::thread::Builder::new()
@@ -46,19 +47,10 @@ impl Bench {
             .spawn(work)
             .map_err(|error| error.to_string())?;
 
-        if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+        if running_rx.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             return Err(format!("the check did not finish within {limit:?}"));
         }
-        thread
-            .join()
-            .map_err(|panic| match panic.downcast::<String>() {
-                Ok(message) => *message,
-                Err(panic) => panic
-                    .downcast_ref::<&str>()
-                    .copied()
-                    .unwrap_or("the check panicked")
-                    .to_owned(),
-            })
+        thread.join().map_err(panic_message)
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -70,12 +62,10 @@ impl Bench {
         self.now() + self.timeout
     }
 
-    /// The senders' host.
     pub(super) fn here(&self) -> &Host {
         &self.here
     }
 
-    /// The receivers' host.
     pub(super) fn there(&self) -> &Host {
         self.there.as_ref().unwrap_or(&self.here)
     }
@@ -120,7 +110,7 @@ impl Bench {
 
     /// Opens three receivers: one that blocks, one that spins briefly first, and one that only
     /// spins.
-    pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
+    pub(super) fn open_receivers_per_spin_mode(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
         let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
         let host = self.there();
         spins.into_iter().map(move |spin| {
@@ -130,7 +120,7 @@ impl Bench {
 
     pub(super) fn wait_readable(&self, datapath: &mut dyn Datapath) {
         let deadline = self.deadline();
-        let wake = wait_unwoken(datapath, deadline);
+        let wake = wait_ignoring_wakes(datapath, deadline);
         assert_eq!(
             wake,
             Wake::Readable,
@@ -153,7 +143,9 @@ impl Bench {
                 "only {} of {count} datagrams arrived",
                 batch.len()
             );
-            if wait_unwoken(datapath, deadline) == Wake::Readable && datapath.readable(socket) {
+            if wait_ignoring_wakes(datapath, deadline) == Wake::Readable
+                && datapath.readable(socket)
+            {
                 take(datapath, socket, count + 1, &mut batch);
             }
         }
@@ -163,9 +155,21 @@ impl Bench {
     }
 }
 
+fn panic_message(panic: Box<dyn std::any::Any + Send>) -> String {
+    match panic.downcast::<String>() {
+        Ok(message) => *message,
+        Err(panic) => {
+            let message = panic.downcast_ref::<&str>().copied();
+            message.unwrap_or("the check panicked").to_owned()
+        }
+    }
+}
+
 /// Waits for a readable socket or the deadline, ignoring spurious wake-ups, which are allowed.
-pub(super) fn wait_unwoken(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
-    for _ in 0..100 {
+pub(super) fn wait_ignoring_wakes(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
+    const SPURIOUS_WAKES_MAX: usize = 100;
+
+    for _ in 0..SPURIOUS_WAKES_MAX {
         let wake = datapath
             .wait(Some(deadline))
             .expect("the datapath can wait");

@@ -14,7 +14,7 @@ use r2p2_udp::{
 };
 use socket2::{Domain, Socket, Type};
 
-use super::bench::{Bench, FIRST, contents, send, take, wait_unwoken};
+use super::bench::{Bench, FIRST, contents, send, take, wait_ignoring_wakes};
 use super::host::Host;
 
 pub(super) const MULTICAST: &str = "multicast_reaches_each_member_of_its_group_once";
@@ -48,7 +48,7 @@ pub(super) const ALL: &[(&str, Check)] = named![
     a_descriptor_announces_each_datagram_after_an_empty_socket,
 ];
 
-/// Returns packets whose length and contents both equal their index.
+/// Returns `count` packets, where packet `n` consists of `n` bytes with the value `n`.
 fn numbered(count: u8) -> Vec<Vec<u8>> {
     (0..count)
         .map(|number| vec![number; number.into()])
@@ -56,7 +56,7 @@ fn numbered(count: u8) -> Vec<Vec<u8>> {
 }
 
 fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
     // Equal sizes tempt a datapath to merge datagrams, and empty ones to drop them.
     let packets = [
         numbered(100),
@@ -66,8 +66,12 @@ fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     .concat();
 
     let before = bench.now();
-    send(&mut *left, &[right.local_address(FIRST)], packets.clone());
-    let batch = bench.receive(&mut *right, FIRST, packets.len());
+    send(
+        &mut *sender,
+        &[receiver.local_address(FIRST)],
+        packets.clone(),
+    );
+    let batch = bench.receive(&mut *receiver, FIRST, packets.len());
     assert!(
         contents(&batch) == packets,
         "the datagrams were changed or reordered"
@@ -76,7 +80,7 @@ fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     for received in batch.iter() {
         assert_eq!(
             (received.socket, received.from),
-            (FIRST, left.local_address(FIRST)),
+            (FIRST, sender.local_address(FIRST)),
             "socket and sender"
         );
         // Allow for inexact conversion between clocks.
@@ -88,33 +92,33 @@ fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     }
 
     assert_eq!(
-        take(&mut *right, FIRST, 1, &mut ReceiveBatch::new()),
+        take(&mut *receiver, FIRST, 1, &mut ReceiveBatch::new()),
         0,
         "the socket is empty"
     );
 }
 
 fn counters_count_datagrams_and_bytes(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    send(&mut *left, &[right.local_address(FIRST)], numbered(10));
-    bench.receive(&mut *right, FIRST, 10);
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+    send(&mut *sender, &[receiver.local_address(FIRST)], numbered(10));
+    bench.receive(&mut *receiver, FIRST, 10);
 
-    let left = left.counters(FIRST);
-    let right = right.counters(FIRST);
+    let sender = sender.counters(FIRST);
+    let receiver = receiver.counters(FIRST);
     assert_eq!(
         (
-            left.transmitted_datagrams,
-            left.transmitted_bytes,
-            left.received_datagrams
+            sender.transmitted_datagrams,
+            sender.transmitted_bytes,
+            sender.received_datagrams
         ),
         (10, 45, 0),
         "sender"
     );
     assert_eq!(
         (
-            right.received_datagrams,
-            right.received_bytes,
-            right.transmitted_datagrams
+            receiver.received_datagrams,
+            receiver.received_bytes,
+            receiver.transmitted_datagrams
         ),
         (10, 45, 0),
         "receiver"
@@ -133,13 +137,13 @@ fn each_socket_receives_its_own_datagrams(bench: &Bench) {
             addresses,
         )
     };
-    let (mut left, sources) = open(bench.here());
-    let (mut right, destinations) = open(bench.there());
+    let (mut sender, sources) = open(bench.here());
+    let (mut receiver, destinations) = open(bench.there());
 
     let mut batch = TransmitBatch::new();
     for from in 0..4 {
         assert_eq!(
-            left.local_address(SocketId(from)),
+            sender.local_address(SocketId(from)),
             sources[from],
             "the address of a socket"
         );
@@ -149,11 +153,11 @@ fn each_socket_receives_its_own_datagrams(bench: &Bench) {
             Bytes::from(vec![from as u8]),
         );
     }
-    left.transmit(&mut batch).expect("the sockets are usable");
+    sender.transmit(&mut batch).expect("the sockets are usable");
 
     for (from, address) in sources.into_iter().enumerate() {
         let to = SocketId((from + 1) % 4);
-        let batch = bench.receive(&mut *right, to, 1);
+        let batch = bench.receive(&mut *receiver, to, 1);
         assert!(
             batch
                 .iter()
@@ -164,17 +168,21 @@ fn each_socket_receives_its_own_datagrams(bench: &Bench) {
 }
 
 fn receive_respects_its_budget(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions {
+    let [mut sender, mut receiver] = bench.pair(SocketOptions {
         runs: false,
         ..SocketOptions::default()
     });
-    send(&mut *left, &[right.local_address(FIRST)], numbered(100));
+    send(
+        &mut *sender,
+        &[receiver.local_address(FIRST)],
+        numbered(100),
+    );
 
     let mut batch = ReceiveBatch::new();
     for budget in [0, 1, 2, 3].into_iter().cycle() {
-        bench.wait_readable(&mut *right);
+        bench.wait_readable(&mut *receiver);
         let before = batch.len();
-        let taken = take(&mut *right, FIRST, budget, &mut batch);
+        let taken = take(&mut *receiver, FIRST, budget, &mut batch);
         assert!(
             taken <= budget && (taken > 0 || budget == 0),
             "{taken} datagrams for a budget of {budget}"
@@ -193,17 +201,17 @@ fn receive_respects_its_budget(bench: &Bench) {
 
 /// A datapath must not reuse a receive buffer while a batch still refers to it.
 fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let to = [right.local_address(FIRST)];
-    send(&mut *left, &to, numbered(50));
-    let kept = bench.receive(&mut *right, FIRST, 50);
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+    let to = [receiver.local_address(FIRST)];
+    send(&mut *sender, &to, numbered(50));
+    let kept = bench.receive(&mut *receiver, FIRST, 50);
 
     for _ in 0..100 {
-        send(&mut *left, &to, vec![vec![0xff; 50]; 50]);
-        bench.receive(&mut *right, FIRST, 50);
+        send(&mut *sender, &to, vec![vec![0xff; 50]; 50]);
+        bench.receive(&mut *receiver, FIRST, 50);
     }
 
-    drop(right);
+    drop(receiver);
     assert!(
         contents(&kept) == numbered(50),
         "later datagrams overwrote earlier ones"
@@ -213,15 +221,16 @@ fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
 /// Returned buffers must be reused, even if they were modified in place or filtered out, as they
 /// are during decryption.
 fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
     for round in 0..=u8::MAX {
         send(
-            &mut *left,
-            &[right.local_address(FIRST)],
+            &mut *sender,
+            &[receiver.local_address(FIRST)],
             vec![vec![round; 8]; 128],
         );
-        let mut batch = bench.receive(&mut *right, FIRST, 128);
+        let mut batch = bench.receive(&mut *receiver, FIRST, 128);
 
+        // Invert the second byte of each datagram, and keep bytes 1 and 2 of every other one.
         let mut count = 0;
         batch.filter(0, |_, _, bytes| {
             count += 1;
@@ -236,17 +245,17 @@ fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
 }
 
 fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions {
+    let [mut sender, mut receiver] = bench.pair(SocketOptions {
         datagram_max: 1000,
         ..SocketOptions::default()
     });
     send(
-        &mut *left,
-        &[right.local_address(FIRST)],
+        &mut *sender,
+        &[receiver.local_address(FIRST)],
         [999, 1001, 1400, 1000].map(|len| vec![7; len]),
     );
 
-    let batch = bench.receive(&mut *right, FIRST, 2);
+    let batch = bench.receive(&mut *receiver, FIRST, 2);
     assert!(
         batch
             .iter()
@@ -255,7 +264,7 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
         "the limit is inclusive"
     );
 
-    let counters = right.counters(FIRST);
+    let counters = receiver.counters(FIRST);
     assert_eq!(
         (
             counters.received_datagrams,
@@ -267,40 +276,40 @@ fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
 }
 
 fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let open = right.local_address(FIRST);
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+    let open_port = receiver.local_address(FIRST);
     // If another process binds this port meanwhile, it just gets a few stray bytes.
-    let closed = bench
+    let closed_port = bench
         .there()
         .bind()
         .local_addr()
         .expect("the socket is bound")
         .into();
     send(
-        &mut *left,
-        &[closed, Address::new(open.ip(), 0), open],
+        &mut *sender,
+        &[closed_port, Address::new(open_port.ip(), 0), open_port],
         numbered(10),
     );
     assert!(
-        contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10),
+        contents(&bench.receive(&mut *receiver, FIRST, 10)) == numbered(10),
         "the other datagrams changed"
     );
 
     // Keep only one batch in flight, because two could end up in different receive queues.
-    let errors = left.counters(FIRST).transmit_errors;
+    let errors_before = sender.counters(FIRST).transmit_errors;
     send(
-        &mut *left,
-        &[open],
+        &mut *sender,
+        &[open_port],
         [vec![0; DATAGRAM_MAX + 1], vec![10; 10]],
     );
     assert_eq!(
-        contents(&bench.receive(&mut *right, FIRST, 1)),
+        contents(&bench.receive(&mut *receiver, FIRST, 1)),
         [[10; 10]],
         "the datagram after one that is too large"
     );
     assert_eq!(
-        left.counters(FIRST).transmit_errors,
-        errors + 1,
+        sender.counters(FIRST).transmit_errors,
+        errors_before + 1,
         "a datagram over the UDP size limit must count as an error"
     );
 }
@@ -314,7 +323,7 @@ fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
         Duration::ZERO,
     );
     assert_eq!(
-        wait_unwoken(&mut *datapath, bench.now() + Duration::from_millis(1)),
+        wait_ignoring_wakes(&mut *datapath, bench.now() + Duration::from_millis(1)),
         Wake::Deadline
     );
     assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 0);
@@ -325,13 +334,16 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
     let other = Ipv4Addr::new(239, 77, 40, 2);
     let here = bench.here();
     let there = bench.there();
-    let first = here.join(group, 0);
-    let port = first.local_addr().expect("the socket is bound").port();
+    let sender_membership = here.join(group, 0);
+    let port = sender_membership
+        .local_addr()
+        .expect("the socket is bound")
+        .port();
 
     let open =
         |host, sockets| bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO);
     // A node also receives its own multicast.
-    let mut sender = open(here, vec![here.bind(), first]);
+    let mut sender = open(here, vec![here.bind(), sender_membership]);
     let mut member = open(there, vec![there.join(group, port)]);
     let mut non_member = open(there, vec![there.join(other, port)]);
 
@@ -358,7 +370,7 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
 }
 
 /// Far more 1,000-byte datagrams than a 64 KiB receive queue can hold.
-const FLOOD: u16 = 20_000;
+const FLOOD_DATAGRAMS: u16 = 20_000;
 
 struct Flood {
     sender: Box<dyn Datapath>,
@@ -367,20 +379,20 @@ struct Flood {
     numbers: Vec<u16>,
 }
 
-/// Floods an unread socket with numbered datagrams, then drains it until a datagram sent after the
-/// flood arrives.
+/// Floods an unread socket with numbered datagrams, and then drains it. An empty datagram, sent
+/// once the socket goes quiet, marks the end.
 fn flood(bench: &Bench) -> Flood {
     let options = SocketOptions {
         receive_buffer: 64 << 10,
         runs: false,
         ..SocketOptions::default()
     };
-    let [mut left, mut right] = bench.pair(options);
-    let to = [right.local_address(FIRST)];
+    let [mut sender, mut receiver] = bench.pair(options);
+    let to = [receiver.local_address(FIRST)];
     send(
-        &mut *left,
+        &mut *sender,
         &to,
-        (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)),
+        (0..FLOOD_DATAGRAMS).map(|number| number.to_be_bytes().repeat(500)),
     );
 
     let mut numbers = Vec::new();
@@ -390,18 +402,20 @@ fn flood(bench: &Bench) -> Flood {
             bench.now() < deadline,
             "nothing arrives after the queue was full"
         );
-        if wait_unwoken(&mut *right, bench.now() + Duration::from_millis(10)) == Wake::Deadline {
-            send(&mut *left, &to, [Vec::new()]);
+        if wait_ignoring_wakes(&mut *receiver, bench.now() + Duration::from_millis(10))
+            == Wake::Deadline
+        {
+            send(&mut *sender, &to, [Vec::new()]);
         }
 
         let mut batch = ReceiveBatch::new();
-        take(&mut *right, FIRST, 1, &mut batch);
+        take(&mut *receiver, FIRST, 1, &mut batch);
         match batch.iter().next().map(|received| received.bytes) {
             Some([high, low, ..]) => numbers.push(u16::from_be_bytes([*high, *low])),
             Some(_) => {
                 return Flood {
-                    sender: left,
-                    receiver: right,
+                    sender,
+                    receiver,
                     numbers,
                 };
             }
@@ -413,7 +427,7 @@ fn flood(bench: &Bench) -> Flood {
 fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
     let numbers = flood(bench).numbers;
     assert!(
-        (1..FLOOD.into()).contains(&numbers.len()),
+        (1..FLOOD_DATAGRAMS.into()).contains(&numbers.len()),
         "a 64 KiB queue held {} datagrams",
         numbers.len()
     );
@@ -436,21 +450,21 @@ fn a_full_queue_counts_what_it_drops(bench: &Bench) {
     let unsent = sender.counters(FIRST).datagrams_dropped_send_buffer_full
         + sender.counters(FIRST).transmit_errors;
     let unread = receiver.counters(FIRST).datagrams_dropped_kernel;
-    let missing = u64::from(FLOOD) - numbers.len() as u64;
+    let missing = u64::from(FLOOD_DATAGRAMS) - numbers.len() as u64;
     // A real link may drop part of the flood, which neither end can count.
-    let least = if bench.has_two_hosts() { 1 } else { missing };
+    let counted_min = if bench.has_two_hosts() { 1 } else { missing };
     assert!(
-        (least..=missing).contains(&(unsent + unread)),
+        (counted_min..=missing).contains(&(unsent + unread)),
         "{missing} datagrams are missing, but {unsent} count as unsent, {unread} as dropped"
     );
 }
 
 fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
-    for mut datapath in bench.each_spin() {
+    for mut datapath in bench.open_receivers_per_spin_mode() {
         for micros in [0, 1, 300, 2500] {
             let deadline = bench.now() + Duration::from_micros(micros);
             assert_eq!(
-                wait_unwoken(&mut *datapath, deadline),
+                wait_ignoring_wakes(&mut *datapath, deadline),
                 Wake::Deadline,
                 "there was no datagram or wake-up"
             );
@@ -461,7 +475,7 @@ fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
 
 fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
     let mut other = bench.open(SocketOptions::default());
-    for mut datapath in bench.each_spin() {
+    for mut datapath in bench.open_receivers_per_spin_mode() {
         let to = [datapath.local_address(FIRST)];
         // A kernel-bypass datapath receives its own datagrams by a different path, so test both.
         for _ in 0..3 {
@@ -480,7 +494,7 @@ fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
     for _ in 0..count {
         bench.wait_readable(datapath);
         assert_eq!(
-            wait_unwoken(datapath, Instant::ZERO),
+            wait_ignoring_wakes(datapath, Instant::ZERO),
             Wake::Readable,
             "with a past deadline too"
         );
@@ -488,7 +502,7 @@ fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
         assert_eq!(take(datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
     }
     assert_eq!(
-        wait_unwoken(datapath, Instant::ZERO),
+        wait_ignoring_wakes(datapath, Instant::ZERO),
         Wake::Deadline,
         "the socket is empty"
     );
@@ -515,10 +529,10 @@ fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {
 }
 
 fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let to = [right.local_address(FIRST)];
-    right.defer(FIRST, true);
-    send(&mut *left, &to, [vec![1]]);
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+    let to = [receiver.local_address(FIRST)];
+    receiver.defer(FIRST, true);
+    send(&mut *sender, &to, [vec![1]]);
 
     let mut batch = ReceiveBatch::new();
     let deadline = bench.deadline();
@@ -527,19 +541,19 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
             bench.now() < deadline,
             "a deferred socket never counts as readable"
         );
-        wait_unwoken(&mut *right, bench.now() + Duration::from_millis(1));
-        if right.readable(FIRST) {
-            take(&mut *right, FIRST, 1, &mut batch);
+        wait_ignoring_wakes(&mut *receiver, bench.now() + Duration::from_millis(1));
+        if receiver.readable(FIRST) {
+            take(&mut *receiver, FIRST, 1, &mut batch);
         }
     }
 
-    send(&mut *left, &to, [vec![2]]);
-    right.defer(FIRST, false);
-    bench.wait_readable(&mut *right);
+    send(&mut *sender, &to, [vec![2]]);
+    receiver.defer(FIRST, false);
+    bench.wait_readable(&mut *receiver);
 }
 
 fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
-    for mut datapath in bench.each_spin() {
+    for mut datapath in bench.open_receivers_per_spin_mode() {
         let waker = datapath.waker();
         for deadline in [None, Some(Instant::ZERO)] {
             waker.wake();
@@ -550,7 +564,7 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
                 "deadline {deadline:?}"
             );
             assert_eq!(
-                wait_unwoken(&mut *datapath, Instant::ZERO),
+                wait_ignoring_wakes(&mut *datapath, Instant::ZERO),
                 Wake::Deadline,
                 "the wake-up is used up"
             );
@@ -563,7 +577,7 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
 fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
     const COUNT: u32 = 2000;
     // Skip the spin-only datapath, which would starve the other thread on a single core.
-    for mut datapath in bench.each_spin().take(2) {
+    for mut datapath in bench.open_receivers_per_spin_mode().take(2) {
         let waker = datapath.waker();
         let (number_tx, number_rx) = mpsc::channel();
         let (ack_tx, ack_rx) = mpsc::channel();
@@ -597,10 +611,10 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
 }
 
 fn another_thread_sends_from_the_same_address(bench: &Bench) {
-    let [left, mut right] = bench.pair(SocketOptions::default());
-    let from = left.local_address(FIRST);
-    let to = right.local_address(FIRST);
-    let sender = left.sender();
+    let [owner, mut receiver] = bench.pair(SocketOptions::default());
+    let from = owner.local_address(FIRST);
+    let to = receiver.local_address(FIRST);
+    let sender = owner.sender();
     let send = move || {
         let mut batch = TransmitBatch::new();
         batch.push(FIRST, to, Bytes::from_static(b"reply"));
@@ -612,7 +626,7 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
     std::thread::scope(|scope| scope.spawn(&send).join())
         .expect("no panic")
         .expect("the socket is usable");
-    let batch = bench.receive(&mut *right, FIRST, 1);
+    let batch = bench.receive(&mut *receiver, FIRST, 1);
     assert!(
         batch
             .iter()
@@ -620,19 +634,19 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
         "sender and content"
     );
     assert_eq!(
-        left.counters(FIRST).transmitted_datagrams,
+        owner.counters(FIRST).transmitted_datagrams,
         1,
         "the counters include those of senders"
     );
 
     // A sender may outlive its datapath. Sending may then fail, but must not crash.
-    drop(left);
+    drop(owner);
     _ = send();
 }
 
 fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let Some(descriptor) = right
+    let [mut sender, mut receiver] = bench.pair(SocketOptions::default());
+    let Some(descriptor) = receiver
         .descriptor(FIRST)
         .map(|descriptor| descriptor.as_raw_fd())
     else {
@@ -646,7 +660,7 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
         .expect("it can be polled");
 
     for _ in 0..3 {
-        send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
+        send(&mut *sender, &[receiver.local_address(FIRST)], [vec![1]]);
         let mut batch = ReceiveBatch::new();
         let deadline = bench.deadline();
         while batch.is_empty() {
@@ -656,7 +670,7 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
             );
             let polled = poll.poll(&mut events, Some(deadline.since(bench.now())));
             if polled.is_ok() && !events.is_empty() {
-                take(&mut *right, FIRST, 2, &mut batch);
+                take(&mut *receiver, FIRST, 2, &mut batch);
             }
         }
     }

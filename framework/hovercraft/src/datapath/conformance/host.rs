@@ -1,4 +1,4 @@
-//! A host on which the checks open sockets and datapaths.
+//! The hosts that the checks run on.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -7,7 +7,6 @@ use std::{fmt, panic, thread};
 use r2p2_udp::{Datapath, Provider, Setup};
 use socket2::{Domain, SockRef, Socket, Type};
 
-/// Moves the calling thread to a host.
 pub(super) type Enter = Arc<dyn Fn() + Send + Sync>;
 
 #[derive(Clone)]
@@ -61,11 +60,11 @@ impl Host {
         let Some(enter) = &self.enter else {
             return work();
         };
-        let visit = || {
+        let enter_and_work = || {
             enter();
             work()
         };
-        thread::scope(|scope| scope.spawn(visit).join())
+        thread::scope(|scope| scope.spawn(enter_and_work).join())
             .unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 }

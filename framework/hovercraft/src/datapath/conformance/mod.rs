@@ -1,17 +1,4 @@
-//! Checks that every [`Datapath`](super::Datapath) must pass, covering ordering, batching,
-//! wake-ups, deadlines, multicast, full queues and counters.
-//!
-//! ```no_run
-//! use hovercraft::datapath::{Provider, Suite};
-//!
-//! Suite::new(Provider::default()).run().unwrap();
-//! ```
-//!
-//! The checks send between several datapaths in this process, and expect a few hundred small
-//! datagrams to arrive without loss. They don't measure performance.
-//!
-//! Traffic within a host never reaches the network card, so testing a kernel-bypass datapath
-//! requires [a second host](Suite::second_host).
+//! The conformance suite for datapaths.
 
 mod bench;
 mod checks;
@@ -30,6 +17,19 @@ use self::bench::Bench;
 use self::host::Host;
 
 /// A conformance test suite for [`Datapath`](super::Datapath) implementations.
+///
+/// The checks cover ordering, batching, wake-ups, deadlines, multicast, full queues and counters,
+/// but not performance. They send between several datapaths in this process, and expect a few
+/// hundred small datagrams to arrive without loss.
+///
+/// Traffic within a host never reaches the network card, so testing a kernel-bypass datapath
+/// requires [a second host](Self::second_host).
+///
+/// ```no_run
+/// use hovercraft::datapath::{Provider, Suite};
+///
+/// Suite::new(Provider::default()).run().unwrap();
+/// ```
 #[derive(Clone, Debug)]
 pub struct Suite {
     provider: Provider,

@@ -39,7 +39,7 @@ const DELETES_MAX: u64 = PAGE_EVENTS_MAX as u64;
 const DELETES_PER_PUSH: u64 = 4;
 
 /// The only key in `Feed::ends`.
-const ENDS: u8 = 0;
+const ENDS_KEY: u8 = 0;
 
 /// An ordered log of events in a service's state, which consumers read by [`Cursor`].
 ///
@@ -104,7 +104,8 @@ impl<T: Message> Feed<T> {
     /// rejected, so `expect` is fine for those. If clients control the size, fail the write
     /// instead.
     pub fn push(&mut self, event: T, context: &QueryContext) -> Result<Cursor, PushError> {
-        // Each `1` encodes a `Some` around the event, to simulate its depth in a reply.
+        // Encode the event as deeply nested as it will be in a reply. Each leading `1` is the
+        // encoding of a `Some` around it.
         let nested = encode(&([1_u8; REPLY_LEVELS], &event));
         let bytes = &nested[REPLY_LEVELS..];
         if bytes.len() > EVENT_BYTES_MAX {
@@ -128,7 +129,7 @@ impl<T: Message> Feed<T> {
             event,
         };
         self.rows.put(&ends.head.cursor.number(), &row);
-        self.ends.put(&ENDS, &ends);
+        self.ends.put(&ENDS_KEY, &ends);
 
         self.delete_trimmed(ends, DELETES_PER_PUSH);
         Ok(ends.head.cursor)
@@ -256,10 +257,11 @@ impl<T: Message> Feed<T> {
     }
 
     fn ends(&self) -> Ends {
-        self.ends.get(&ENDS).unwrap_or_default()
+        self.ends.get(&ENDS_KEY).unwrap_or_default()
     }
 
-    /// Returns `None` if `cursor` is trimmed or from another history.
+    /// Returns the position after the event at `cursor`, or `None` if that is trimmed or from
+    /// another history.
     fn find(&self, ends: Ends, cursor: Cursor) -> Option<Mark> {
         let mark = if cursor.number() <= ends.oldest.cursor.number() {
             ends.oldest
@@ -288,7 +290,7 @@ impl<T: Message> Feed<T> {
     fn trim_to(&mut self, mut ends: Ends, oldest: Mark) -> Cursor {
         if oldest.cursor != ends.oldest.cursor {
             ends.oldest = oldest;
-            self.ends.put(&ENDS, &ends);
+            self.ends.put(&ENDS_KEY, &ends);
         }
         self.delete_trimmed(ends, DELETES_MAX);
         oldest.cursor
@@ -297,9 +299,10 @@ impl<T: Message> Feed<T> {
     /// Deletes up to `count` trimmed rows by key, because scanning from the start would step over
     /// the tombstones of all earlier ones.
     fn delete_trimmed(&mut self, ends: Ends, count: u64) {
-        let deleted = ends.head.cursor.number() - self.rows.len();
-        let last = ends.oldest.cursor.number().min(deleted + count);
-        for number in deleted + 1..=last {
+        let deleted_up_to = ends.head.cursor.number() - self.rows.len();
+        let trimmed_up_to = ends.oldest.cursor.number();
+        let last = trimmed_up_to.min(deleted_up_to + count);
+        for number in deleted_up_to + 1..=last {
             self.rows.delete(&number);
         }
     }
